@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs shared_steps volunteers simulation seeds pools planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -150,7 +150,14 @@ timing() {
   STARLING_TEST_TIMING=1 cargo test --release --locked --workspace --test integration -- --include-ignored --test-threads=1 \
     a_node_sends_as_much_as_it_may streams_to_a_former_life heartbeats_and_short_calls_pass a_node_ends_in_time four_servers_compute
 }
-shared_steps() { ignored shared_steps; }
+pool_tests() { PATH="$target/release:$PATH" python3 tests/python/pools.py "$@"; }
+shared_steps() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored shared_steps &&
+    STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" pool_tests SharedSteps
+}
+real_pools() { pool_tests Speed; }
+# It runs only when it is named, because it needs STARLING_TEST_FORMER, the program of release 0.4.0.
+former_release() { pool_tests FormerRelease; }
 large_tasks() { ignored large_tasks; }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
@@ -166,6 +173,7 @@ simulation() { "$target/release/starling" sim --seeds 1..200; }
 ignored_anywhere() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::" "${@:2}"; }
 seeds() { ignored_anywhere library; }
 pools() { ignored_anywhere pool; }
+speed_up() { ignored_anywhere speed_up; }
 # A build of its own, so that no other program has the bugs.
 planted() {
   cargo test --release --locked -p starling-simulations --features planted-bugs --test planted &&
@@ -221,9 +229,10 @@ subject() {
     timing) echo node/mesh node/agents node/core/src/client tests/tests/{life,throughput}.rs ;;
     large_tasks) echo node/job protocol/src/task{,.rs} node/core/src/{task_sets.rs,blobs,client/long_tasks.rs} tests/tests/large_tasks.rs ;;
     long_jobs) echo storage node/core/src/consensus protocol/src/{control,consumed,job_state}.rs node/core/tests/consensus ;;
-    shared_steps) echo node/compute/src/train node/core/src/leader/sharing protocol/src/shared_step tests/tests/shared_steps.rs ;;
+    shared_steps | former_release) echo node/compute/src/train node/core/src/leader/sharing protocol/src/shared_step tests/tests/shared_steps.rs tests/python/pools.py ;;
+    real_pools) echo protocol/src/{ledger,shared_step,volunteers} node/core/src/{client,leader} tests/python/pools.py ;;
     volunteers) echo node/compute node/engine protocol/src/{draw.rs,volunteers,volunteers.rs} node/core/src/*/volunteers.rs tests/tests/volunteers ;;
-    simulation | seeds | pools) echo "${mesh[@]}" node/memory-network simulations ;;
+    simulation | seeds | pools | speed_up) echo "${mesh[@]}" node/memory-network simulations ;;
     planted) echo simulations/src/{invariants,oracle.rs} simulations/tests/planted.rs protocol/src/planted.rs ;;
     windows | arm | three_systems | macos | old_linux) echo "${systems[@]}" ;;
     image) echo "${packaging[@]}" scripts/image.sh ;;
@@ -261,7 +270,7 @@ if [ $# -eq 0 ]; then
   done
 fi
 for part in "$@"; do
-  [[ " ${all[*]} learning " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]} learning, got $part" >&2; exit 2; }
+  [[ " ${all[*]} learning former_release " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]} learning former_release, got $part" >&2; exit 2; }
 done
 # A part whose tests were skipped must not go on record as passed.
 export STARLING_TEST_SKIP=never

@@ -234,7 +234,7 @@ impl Ledger {
             self.stragglers.note_trainer_started(now);
         }
         self.now = self.now.max(now);
-        self.pipeline.count_time(self.now, self.trainer_activity());
+        self.pipeline.count_time(self.now, self.trainer_activity(), self.running());
     }
 
     /// Does everything that has to read every lease or client, so that no claim has to. The leader calls it once a

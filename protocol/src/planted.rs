@@ -50,11 +50,23 @@ pub enum Bug {
     OvertakeSlowGroups,
     /// Servers sample an episode with versions that will be stale in its step.
     SampleWithAnyVersion,
+    /// A leader proposes a step without asking another node to hold its weights.
+    SkipSecondReplica,
+    /// A leader names a second replica of a step's weights without sending them there.
+    NameEmptyReplica,
+    /// The parts of a lost contributor count as computed.
+    DropLostParts,
+    /// The parts of a sum that the leader has added are computed once more.
+    RepeatAddedParts,
+    /// A contributor does not load the adapters of later steps.
+    ContributeAtOldAdapters,
+    /// A leader asks volunteers for parts of the gradient.
+    AskVolunteersForParts,
 }
 
 impl Bug {
     /// Every bug, in the order of definition.
-    pub const ALL: [Self; 22] = [
+    pub const ALL: [Self; 28] = [
         Self::AcknowledgeBeforePersist,
         Self::SkipFencing,
         Self::ConsumeBeforeCommit,
@@ -77,6 +89,12 @@ impl Bug {
         Self::AskVolunteersAnything,
         Self::OvertakeSlowGroups,
         Self::SampleWithAnyVersion,
+        Self::SkipSecondReplica,
+        Self::NameEmptyReplica,
+        Self::DropLostParts,
+        Self::RepeatAddedParts,
+        Self::ContributeAtOldAdapters,
+        Self::AskVolunteersForParts,
     ];
 }
 

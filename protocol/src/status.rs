@@ -266,6 +266,9 @@ pub struct LedgerStatus {
     /// What each invited server did for the last step of this term.
     #[serde(default)]
     pub last_step: StepShares,
+    /// Whether no second node could take a replica of the last step's weights, so that only the leader stored them.
+    #[serde(default)]
+    pub single_replica: bool,
 }
 
 impl From<&Ledger> for LedgerStatus {
@@ -282,6 +285,7 @@ impl From<&Ledger> for LedgerStatus {
             depth: l.depth(),
             bottleneck: l.bottleneck(),
             last_step: StepShares::default(),
+            single_replica: false,
             adopted: l.adopted_groups() * u64::from(l.job().spec.group_size),
             assigned: c.assigned,
             hedged: c.hedged,

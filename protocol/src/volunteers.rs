@@ -25,6 +25,8 @@ pub const TEMPERATURE_MIN: f32 = 0.5;
 pub const TRIAL_TOKENS: u64 = 1000;
 /// One in so many episodes goes to the volunteers on trial.
 const TRIAL_ONE_IN: u64 = 10;
+/// The same while trials are [accelerated](Volunteers::accelerates_trials).
+const ACCELERATED_TRIAL_ONE_IN: u64 = 4;
 
 /// One step of the cumulative sum (CUSUM) of the margins beyond the allowance. NaN stays NaN.
 fn cumulate(sum: f32, margin: f32) -> f32 {
@@ -54,6 +56,8 @@ pub struct TokenCheck {
     pub is_conclusive: bool,
     /// Whether the client signed for them in the server's place. They then earn no credit.
     pub is_vouched: bool,
+    /// Whether the timeline needed no gradient, and was checked only for the volunteer's trial.
+    pub is_check_only: bool,
 }
 
 /// The tokens of a volunteer. Those that are neither trained nor refused were in timelines that needed no gradient,
@@ -68,6 +72,14 @@ pub struct Contribution {
     pub refused: u64,
 }
 
+impl Contribution {
+    /// The tokens that neither trained nor were refused.
+    #[must_use]
+    pub fn not_needed(&self) -> u64 {
+        self.given.saturating_sub(self.trained).saturating_sub(self.refused)
+    }
+}
+
 impl std::ops::AddAssign for Contribution {
     fn add_assign(&mut self, more: Self) {
         self.given = self.given.saturating_add(more.given);
@@ -78,7 +90,8 @@ impl std::ops::AddAssign for Contribution {
 
 impl std::fmt::Display for Contribution {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "{} tokens given, {} trained, {} refused", self.given, self.trained, self.refused)
+        let Self { given, trained, refused } = self;
+        write!(f, "{given} tokens given, {trained} trained, {refused} refused, {} not needed", self.not_needed())
     }
 }
 
@@ -149,7 +162,7 @@ pub enum Fault {
 pub struct Volunteers {
     /// Those that have passed their trial.
     pub accepted: Vec<NodeId>,
-    /// Those that share a tenth of the episodes.
+    /// Those that share a small part of the episodes.
     pub on_trial: Vec<NodeId>,
     /// Token ids are below this.
     pub vocab_size: u64,
@@ -159,6 +172,9 @@ pub struct Volunteers {
     /// computes nothing, so speed alone would give it all the work.
     #[serde(default)]
     pub credit: Vec<u64>,
+    /// Whether those on trial get more episodes, because the job needs servers and nobody was caught lately.
+    #[serde(default)]
+    pub accelerates_trials: bool,
 }
 
 impl Volunteers {
@@ -172,8 +188,9 @@ impl Volunteers {
     /// so that a liar spoils few episodes however long they are.
     #[must_use]
     pub fn trial_for(&self, episode_seed: u64) -> Option<NodeId> {
-        let nth = (episode_seed / TRIAL_ONE_IN).checked_rem(self.on_trial.len() as u64)?;
-        self.on_trial.get(usize::try_from(nth).ok()?).copied().filter(|_| episode_seed.is_multiple_of(TRIAL_ONE_IN))
+        let one_in = if self.accelerates_trials { ACCELERATED_TRIAL_ONE_IN } else { TRIAL_ONE_IN };
+        let nth = (episode_seed / one_in).checked_rem(self.on_trial.len() as u64)?;
+        self.on_trial.get(usize::try_from(nth).ok()?).copied().filter(|_| episode_seed.is_multiple_of(one_in))
     }
 
     /// Whether tokens of `version` could no longer train when the model is at `newest`.
@@ -191,7 +208,7 @@ pub enum VolunteerState {
     Away,
     /// It waits for a place among those on trial, or among the accepted ones.
     Waiting,
-    /// It shares a tenth of the episodes with the others on trial.
+    /// It shares a small part of the episodes with the others on trial.
     OnTrial,
     /// It gets episodes as an invited server does.
     Accepted,

@@ -289,8 +289,8 @@ pub struct Generate {
     pub can_move: bool,
     /// The images of the prompt. The server fetches those that it lacks from the caller.
     pub images: Vec<ImageSpan>,
-    /// A full server admits requests with a lower number first.
-    /// Clients send 0 for all of them: `docs/internals/scheduling.md` gives the reason.
+    /// A full server admits requests with a lower number first. It grows with the step that trains the episode. It is 0
+    /// for evaluations and applications, which somebody waits for, and from clients of release 0.4.0.
     pub priority: u32,
     /// Whether the agent reads nothing before the completion ends, so that tokens can be drawn again. Servers are not
     /// told.
@@ -367,6 +367,9 @@ pub enum Delay {
     Loading,
     /// The server's GPU trains, and samples again after the step.
     Training,
+    /// The server's device also trains, so this request would slow the step down. This is advice for routing: it comes
+    /// before the engine has the request, and only if that has a [priority](Generate::priority) and can move.
+    SharedDevice,
     /// A reason that only newer releases know.
     #[serde(other)]
     Newer,

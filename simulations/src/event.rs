@@ -80,6 +80,9 @@ pub enum Event {
         weights: Hash,
         /// Nodes that held the weights when the step was proposed.
         holders: Vec<NodeIx>,
+        /// Whether this node is one of them, and its disk lacks the weights.
+        #[serde(skip)]
+        lacks_weights: bool,
         /// Rollouts that the step consumed.
         consumed: Vec<RolloutId>,
         /// Progress in the job's task sets, as the step states it.
@@ -173,6 +176,19 @@ pub enum Event {
     },
     /// A stranger was asked for a completion whose draws no trainer can repeat.
     AskedUncheckable { node: NodeIx },
+    /// A leader's trainer has added up the gradient of a shared step.
+    Summed {
+        node: NodeIx,
+        /// The trained tokens of the batch, and those of all parts in the gradient.
+        planned_tokens: usize,
+        tokens: usize,
+        /// Samples that are in the gradient more than once.
+        repeated_samples: usize,
+        /// Contributors' sums that were computed at other weights than the step's.
+        outdated_sums: usize,
+    },
+    /// A message about the parts of a shared step was sent to a stranger.
+    AskedForParts { node: NodeIx },
     /// A measurement of a node's queues and tables.
     Gauge { node: NodeIx, gauge: Gauge, value: u64, limit: u64 },
     /// A node waits.
@@ -213,6 +229,8 @@ impl Event {
             | Self::Crashed { node, .. }
             | Self::Trained { node, .. }
             | Self::AskedUncheckable { node }
+            | Self::Summed { node, .. }
+            | Self::AskedForParts { node }
             | Self::Leads { node, .. }
             | Self::Voters { node, .. }
             | Self::Decided { node, .. }

@@ -260,6 +260,8 @@ impl Oracle {
             | Event::Released { .. }
             | Event::Trained { .. }
             | Event::AskedUncheckable { .. }
+            | Event::Summed { .. }
+            | Event::AskedForParts { .. }
             | Event::Gauge { .. }
             | Event::Waits { .. } => {}
         }

@@ -46,6 +46,14 @@ pub struct Throughput {
     pub trained_tokens: f64,
     /// Prompt tokens that GPUs computed for each new one; `None` without a GPU.
     pub prefill_ratio: Option<f64>,
+    /// Mean staleness of the trained tokens, over the steps behind the warm-up.
+    pub staleness: f64,
+    /// The tokens that each server sampled.
+    #[serde(skip)]
+    pub sampled: BTreeMap<NodeIx, u64>,
+    /// The number of values in the state of leaders and of clients, sampled every 1,000 s.
+    #[serde(skip)]
+    pub state_sizes: BTreeMap<&'static str, Vec<usize>>,
     /// The times at which each device worked.
     #[serde(skip)]
     pub busy: BTreeMap<(NodeIx, Work), Vec<Range<Duration>>>,
@@ -70,6 +78,7 @@ impl fmt::Display for Throughput {
             "{:.0} % of the episodes train; {failed} failed, {revoked} lost their lease, {stale} grew stale",
             100.0 * self.trained_share()
         )?;
+        writeln!(f, "trained tokens are {:.1} versions old on average", self.staleness)?;
         write!(f, "finished episodes have {finished_tokens:.0} sampled tokens, and trained ones {trained_tokens:.0}")?;
         self.prefill_ratio.map_or(Ok(()), |ratio| write!(f, "\neach new prompt token is computed {ratio:.2} times"))
     }
@@ -94,6 +103,10 @@ pub(crate) struct Meter {
     trained: u64,
     lost: BTreeMap<Loss, u64>,
     busy: BTreeMap<(NodeIx, Work), Vec<Range<Duration>>>,
+    /// The mean staleness of each step, by its number.
+    pub(crate) staleness: BTreeMap<u64, f64>,
+    pub(crate) sampled: BTreeMap<NodeIx, u64>,
+    state_sizes: BTreeMap<&'static str, Vec<usize>>,
     pub(crate) prefill_new: u64,
     pub(crate) prefill_computed: u64,
 }
@@ -141,6 +154,11 @@ impl Meter {
         *self.lost.entry(loss).or_default() += 1;
     }
 
+    /// Counts the values in a state as `Debug` prints it. That covers every collection, also one that is added later.
+    pub(crate) fn note_state(&mut self, of: &'static str, dump: &str) {
+        self.state_sizes.entry(of).or_default().push(dump.matches(',').count());
+    }
+
     /// Notes work that ends now.
     pub(crate) fn note_busy(&mut self, node: NodeIx, work: Work, mut time: Range<Duration>) {
         let times = self.busy.entry((node, work)).or_default();
@@ -179,6 +197,10 @@ impl Meter {
             trained_tokens: tokens as f64 / self.trained as f64,
             prefill_ratio: (self.prefill_computed > 0).then(|| self.prefill_computed as f64 / self.prefill_new as f64),
             busy: self.busy,
+            staleness: self.staleness.values().skip(self.warmup_steps.max(1)).take(measured.len() - 1).sum::<f64>()
+                / steps,
+            sampled: self.sampled,
+            state_sizes: self.state_sizes,
         })
     }
 }

@@ -4,4 +4,5 @@ mod leadership;
 mod library;
 mod pool;
 mod regressions;
+mod speed_up;
 mod strangers;

@@ -16,7 +16,7 @@ const LIE_SEEDS: u64 = 3;
 /// A bug, the scenario that shows it, and words from the name of the property that it breaks.
 ///
 /// Scenarios that are not in the library are made for their bug.
-const CASES: [(Bug, &str, &str); 22] = [
+const CASES: [(Bug, &str, &str); 28] = [
     (Bug::AcknowledgeBeforePersist, "calm", "I4"),
     (Bug::SkipFencing, CUT_WHILE_TRAINING, "I6"),
     (Bug::ConsumeBeforeCommit, "calm", "I3"),
@@ -39,6 +39,12 @@ const CASES: [(Bug, &str, &str); 22] = [
     (Bug::AskVolunteersAnything, "checked", "trains unchecked"),
     (Bug::OvertakeSlowGroups, LONG_TAILS, "that begin train"),
     (Bug::SampleWithAnyVersion, "pool-4", "that begin train"),
+    (Bug::SkipSecondReplica, "calm", "second replica"),
+    (Bug::NameEmptyReplica, "calm", "second replica"),
+    (Bug::DropLostParts, "shared-steps", "every part once"),
+    (Bug::RepeatAddedParts, "shared-steps", "every part once"),
+    (Bug::ContributeAtOldAdapters, "shared-steps", "every part once"),
+    (Bug::AskVolunteersForParts, "shared-steps", "every part once"),
 ];
 
 const LONG_TAILS: &str = r#"

@@ -2,7 +2,7 @@
 
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use starling_simulations::event::Event;
+use starling_simulations::event::{Event, NodeIx};
 use starling_simulations::scenario::{library, parse};
 use starling_simulations::throughput::{Loss, Throughput};
 use starling_simulations::{Outcome, run, run_all};
@@ -41,7 +41,6 @@ fn unequal_volunteers_keep_the_trainer_busy() {
     }
 }
 
-/// The modelled trainer panics unless each step has every sample once, computed at the step's own adapters.
 #[test]
 fn invited_servers_share_steps_through_crashes_and_pauses() {
     let text = library::text("shared-steps").unwrap();
@@ -51,13 +50,58 @@ fn invited_servers_share_steps_through_crashes_and_pauses() {
     assert!(outcome(text, 1).counts.steps >= 10);
 }
 
+/// Runs short shared steps among servers that keep crashing. Returns the number of the steps that were shared.
+fn shared_steps_with_crashes(seeds: std::ops::RangeInclusive<u64>) -> usize {
+    let text = "name = 'parts'\nabout = 'Short shared steps.'\nduration_s = 40\nconverge_s = 200\nlongest_wait_s = 200\n\
+        node = [{ role = 'server', count = 3 }, { role = 'client', slots = 48 },\n\
+        { name = 'volunteer', role = 'server', standing = 'stranger', device = 'fast' }]\n\
+        device = { default = { gpu_speed = 0.2, gpu_scale = 20 }, fast = { gpu_speed = 8 } }\n\
+        fault = [{ kind = 'churn', at_s = 18, nodes = 'server-*', session = 'exponential', mean_s = 30, away_s = 2 }]\n\
+        [job]\nstrangers = 'checked'\ngroups_per_step = 6\ngroup_size = 2\nstaleness_max = 3\nturns = [1, 1]\nadapter_mib = 1\n\
+        lengths = { mean = 60, sigma = 0.1, max = 80 }\nagent_hang = 0.0\nagent_fork = 0.0";
+    seeds
+        .map(|seed| outcome(text, seed).record.iter().filter(|(_, it)| matches!(it, Event::Summed { .. })).count())
+        .sum()
+}
+
+#[test]
+fn shared_steps_have_every_part_once() {
+    assert!(shared_steps_with_crashes(1..=3) >= 9);
+}
+
 #[test]
 #[ignore = "takes minutes: `make acceptance` runs it"]
 fn shared_steps_have_every_part_once_on_many_seeds() {
-    let scenario = Arc::new(parse(library::text("shared-steps").unwrap()).unwrap());
-    let plan: Vec<_> = (1..=300).map(|seed| (scenario.clone(), seed)).collect();
-    for outcome in run_all(&plan, 2, |_| true) {
-        assert!(outcome.violations.is_empty(), "seed {}: {:?}", outcome.seed, outcome.violations);
+    let steps = shared_steps_with_crashes(1..=300);
+    eprintln!("{steps} steps were shared");
+    assert!(steps >= 900);
+}
+
+#[test]
+fn an_unchecked_server_that_answers_instantly_leaves_a_share_to_the_owner() {
+    let text = small_pool(&[1000.0], 100, "").replace("'checked'", "'trusted'");
+    let sampled = outcome(&text, 1).throughput.unwrap().sampled;
+    let share = sampled[&NodeIx(1)] as f64 / sampled.values().sum::<u64>() as f64;
+    assert!((0.5..0.85).contains(&share), "{share}");
+}
+
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn the_states_of_leaders_and_clients_do_not_grow_over_5000_steps() {
+    // Forged rollouts stand for all those that no step ever consumes.
+    let text = "name = 'long'\nabout = 'A long job.'\nduration_s = 4100\nlongest_wait_s = 100\n\
+        node = [{ name = 'owner', role = 'server,client', slots = 4 }, { name = 'guest-client', role = 'client', slots = 2 },\n\
+        { name = 'guest', role = 'server', standing = 'stranger', count = 2 }]\ndevice.default.train_ms = 600\n\
+        fault = [{ kind = 'churn', at_s = 10, nodes = 'guest-*', session = 'exponential', mean_s = 200, away_s = 20 }]\n\
+        [job]\nstrangers = 'checked'\ngroups_per_step = 1\ngroup_size = 2\nstaleness_max = 2\nturns = [1, 1]\ntokens = [2, 2]\n\
+        weights_kib = 1\noptimizer_state_every = 0\nlease_ttl_s = 1\nforged = 0.06\nagent_hang = 0.0\nagent_fork = 0.0";
+    let outcome = outcome(text, 1);
+    let sizes = outcome.throughput.unwrap().state_sizes;
+    eprintln!("{} steps, {} crashes: {sizes:?}", outcome.counts.steps, outcome.counts.crashes);
+    assert!(outcome.counts.steps >= 5000);
+    for of_node in [&sizes["leader"], &sizes["client"]] {
+        // One more value in ten steps would exceed this.
+        assert!(of_node.len() >= 4 && of_node[of_node.len() - 1] < of_node[0] + 350, "{sizes:?}");
     }
 }
 

@@ -49,6 +49,7 @@ pub mod raft_log;
 pub mod rocks;
 pub mod rollouts;
 pub mod schema;
+pub mod settled;
 mod sparse;
 pub mod stat;
 pub mod steps;

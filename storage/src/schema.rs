@@ -60,6 +60,12 @@ pub fn image_prefix(image: Hash) -> Vec<u8> {
     [IMAGE_PREFIX, &image.0].concat()
 }
 
+/// Prefix of the keys in `Meta` of a model's [settled](crate::settled) rollouts; a rollout's id follows.
+#[must_use]
+pub fn settled_prefix(model: &ModelName) -> Vec<u8> {
+    [b"settled/".to_vec(), model_prefix(model)].concat()
+}
+
 /// Key in `Meta` of an optimizer state that a model's log named: model, version.
 #[must_use]
 pub fn optimizer_state_key(model: &ModelName, version: PolicyVersion) -> Vec<u8> {

@@ -190,7 +190,7 @@ await run({
     await other.page.getByText("starling dashboard", { exact: true }).first().waitFor();
     await picture(other.page, "used-link");
     ensure(!other.faults.length, other.faults);
-    await page.getByText("The dashboard needs a link").waitFor();
+    await page.getByText("You need a sign-in link to open the dashboard").waitFor();
   },
 });
 await chromium.close();

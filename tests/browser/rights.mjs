@@ -110,7 +110,7 @@ await run({
     await act(page, "Pause", "Pause", "The machine is paused.");
     ensure((await admin("pause")).paused.until > Date.now());
     await page.getByText("This machine is paused until").waitFor();
-    await act(page, "Resume", "Resume", "The machine works again.");
+    await act(page, "Resume", "Resume", "The machine has resumed.");
     ensure((await admin("pause")).paused === null);
   },
   async "roll an agent back, pin it and release it"() {

@@ -129,6 +129,11 @@ async fn a_job_trains_with_its_own_loss_and_advantages() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn pools_get_their_staleness_and_trials_need_no_gradient() -> anyhow::Result<()> {
+    unittest("pools.py", &["Defaults"]).await
+}
+
+#[tokio::test]
 async fn formulas_outlast_their_script_and_their_leader() -> anyhow::Result<()> {
     unittest("formulas.py", &["Failover"]).await
 }

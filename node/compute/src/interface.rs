@@ -238,6 +238,10 @@ pub trait Engine: Send + Sync {
     fn failure(&self) -> Option<String> {
         None
     }
+    /// Whether its completions take time from a trainer on this node.
+    fn shares_device_with_trainer(&self) -> bool {
+        true
+    }
     /// As [`starling_protocol::record::HostedModel::engine`].
     fn name(&self) -> &str {
         BUILTIN_ENGINE

@@ -83,6 +83,9 @@ fn dtype_of(state: &ModelState) -> WeightDtype {
     job.map_or(WeightDtype::F32, |job| job.spec.trainer.dtype)
 }
 
+/// While it lives, clients are told that this server trains.
+pub(crate) type TrainingGuard = Arc<()>;
+
 /// All models that this node serves.
 pub struct Hosting {
     blobs: Blobs,
@@ -105,6 +108,8 @@ pub struct Hosting {
     as_volunteer: Mutex<BTreeMap<ModelName, (VolunteerStatus, ExcludedCalls)>>,
     /// Each thread that loads a base into an engine holds a clone.
     loads: Arc<()>,
+    /// Each [`TrainingGuard`] holds a clone.
+    trainings: Arc<()>,
     mirror: Option<Arc<dyn Mirror>>,
     /// The models for which the mirror was asked.
     mirrored: Mutex<BTreeSet<ModelName>>,
@@ -141,6 +146,7 @@ impl Hosting {
             places: strangers::UntrustedPermits::default(),
             as_volunteer: Mutex::default(),
             loads: Arc::default(),
+            trainings: Arc::default(),
             mirror,
             mirrored: Mutex::default(),
         })
@@ -159,6 +165,17 @@ impl Hosting {
     #[must_use]
     pub fn is_loading(&self) -> bool {
         Arc::strong_count(&self.loads) > 1
+    }
+
+    /// Notes that a trainer computes a gradient, for any model.
+    pub(crate) fn begin_training(&self) -> TrainingGuard {
+        self.trainings.clone()
+    }
+
+    /// Whether completions of `model` would take time from a trainer now.
+    fn competes_with_trainer(&self, model: &ModelName) -> bool {
+        Arc::strong_count(&self.trainings) > 1
+            && self.get(model).is_some_and(|it| it.engine.shares_device_with_trainer())
     }
 
     /// The served models and their versions, for the node record.

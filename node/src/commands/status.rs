@@ -29,6 +29,8 @@ const REFUSED_SHOWN: usize = 8;
 /// Most volunteers that the text names.
 const VOLUNTEERS_SHOWN: usize = 16;
 
+const SINGLE_REPLICA: &str = "only this node stores a replica of the newest weights; an invited server or witness with free disk space would store a second one";
+
 /// `status`.
 ///
 /// # Errors
@@ -74,7 +76,7 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
     if let Some(a) = &status.agents {
         rows.push((
             "agents",
-            format!("{} of {} running, {} ended{}", a.running, a.slots, a.ended, aborted(&a.aborted)),
+            format!("{} of {} slots busy, {} episodes ended{}", a.running, a.slots, a.ended, aborted(&a.aborted)),
         ));
         rows.extend(a.last_failure.iter().map(|failure| ("failure", failure.trim_end().to_owned())));
     }
@@ -128,6 +130,7 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     if let Some(ledger) = view.led().and_then(|led| led.ledger.as_ref()) {
         rows.extend(ledger.bottleneck.map(|bottleneck| ("speed", format!("limited by {bottleneck}"))));
         rows.extend(shares(&ledger.last_step).into_iter().map(|text| ("server", text)));
+        rows.extend(ledger.single_replica.then(|| ("replicas", SINGLE_REPLICA.to_owned())));
         let unused = UnusedEpisodes {
             stale: ledger.stale_dropped,
             given_up: ledger.given_up,
@@ -136,12 +139,12 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
             second_runs: ledger.hedged,
         };
         if unused != UnusedEpisodes::default() {
-            rows.push(("unused", format!("of {} episodes, {unused}", ledger.assigned)));
+            rows.push(("unused", format!("not trained on, out of {} episodes: {unused}", ledger.assigned)));
         }
     }
     let mut bundles = view.replica.iter().flat_map(|replica| &replica.agents.bundles);
     let current = bundles.find(|bundle| bundle.status == BundleStatus::Current);
-    rows.extend(current.map(|b| ("agent", format!("{}, {} ended, {} failed", b.name, b.ended, b.failed))));
+    rows.extend(current.map(|b| ("agent", format!("{}, {} episodes ended, {} failed", b.name, b.ended, b.failed))));
     rows
 }
 
@@ -149,7 +152,10 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
 fn shares(step: &StepShares) -> Vec<String> {
     let line = |(server, [sampled, trained], no_part): (NodeId, [f64; 2], Option<NoPart>)| {
         let why = no_part.map(|why| format!(", because {why}")).unwrap_or_default();
-        format!("{} sampled {sampled:.0} % of the last step's tokens and trained {trained:.0} %{why}", short(&server))
+        format!(
+            "{} sampled {sampled:.0} % of the last step's tokens and trained on {trained:.0} %{why}",
+            short(&server)
+        )
     };
     let mut lines: Vec<String> = step.percentages().into_iter().take(PEERS_SHOWN).map(line).collect();
     let others = step.servers.len().saturating_sub(PEERS_SHOWN);

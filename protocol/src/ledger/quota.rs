@@ -79,6 +79,12 @@ impl Ledger {
         self.pipeline.bottleneck().filter(|_| !self.job.spec.supervised)
     }
 
+    /// The share of the servers' capacity that the last steps left unused, estimated from the number of running episodes.
+    #[must_use]
+    pub fn servers_idle_share(&self) -> f64 {
+        self.pipeline.servers_idle_share()
+    }
+
     /// Notes the versions that the model's servers have now, each as its number of steps.
     pub fn note_served(&mut self, versions: &[u64]) {
         self.pipeline.note_served(versions, &self.groups);

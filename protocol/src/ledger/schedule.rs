@@ -66,6 +66,17 @@ impl Ledger {
         next
     }
 
+    /// The number of groups that the next step has already. Whole groups of later steps do not count.
+    #[must_use]
+    pub fn groups_of_next_step(&self) -> u64 {
+        let wanted = u64::from(self.job.spec.groups_per_step);
+        if self.job.spec.has_callers_tasks() {
+            return self.whole_groups().min(wanted);
+        }
+        let next = self.next_step();
+        wanted.saturating_sub(next.awaited.len() as u64 + next.unopened)
+    }
+
     /// Whether the trainer has nothing to do until episodes end.
     pub(super) fn is_collecting(&self) -> bool {
         !self.groups.has_batch() && self.evaluation.is_none()

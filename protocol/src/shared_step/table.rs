@@ -1,6 +1,7 @@
 //! Which server has which part of one step. Each part is in the step's gradient exactly once.
 
 use crate::ids::NodeId;
+use crate::planted::{self, Bug};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
@@ -192,7 +193,8 @@ impl PartTable {
 
     /// Notes that the leader has added the sum of all parts that `server` holds.
     pub fn note_added(&mut self, server: NodeId) {
-        self.held_by(server).for_each(|(_, state)| *state = PartState::Added);
+        let added = if planted::has(Bug::RepeatAddedParts) { PartState::Open } else { PartState::Added };
+        self.held_by(server).for_each(|(_, state)| *state = added);
     }
 
     /// Opens all parts of a contributor again, whose sum must never be added. With `keeps_local` only the leader takes
@@ -201,7 +203,7 @@ impl PartTable {
         self.close(server);
         for (shape, state) in self.held_by(server) {
             shape.is_local |= keeps_local;
-            *state = PartState::Open;
+            *state = if planted::has(Bug::DropLostParts) { PartState::Added } else { PartState::Open };
         }
     }
 

@@ -11,6 +11,12 @@ const RECENT_STEPS: usize = 6;
 const RECRUIT_BELOW: f64 = 0.1;
 /// The slowest one is released while the leader waits for more than this share.
 const RELEASE_ABOVE: f64 = 0.3;
+/// Above this share of unused capacity, the leader waits for long episodes and not for servers. A contributor is then
+/// not missed as a sampler, and a shorter step lets the next episodes begin sooner.
+const SERVERS_IDLE_ABOVE: f64 = 0.25;
+/// The two shares above while the servers are so idle.
+const RECRUIT_IDLE_BELOW: f64 = 0.5;
+const RELEASE_IDLE_ABOVE: f64 = 0.8;
 /// Steps that the leader computes alone in less time are not shared.
 const SHARED_STEP_S_MIN: f64 = 1.0;
 /// The longest pause of a server that keeps failing, in steps.
@@ -38,6 +44,8 @@ pub struct StepTimes {
     pub cost: f64,
     /// The leader's own share of the gradient.
     pub own: Throughput,
+    /// See [`crate::ledger::Ledger::servers_idle_share`].
+    pub servers_idle_share: f64,
 }
 
 /// What came of asking a server for parts.
@@ -125,12 +133,15 @@ impl Team {
         let Some(newest) = self.recent.front().copied().filter(|_| self.own.cost > 0.0) else { return };
         let waited_s: f64 = self.recent.iter().map(|step| step.waited_s).sum();
         let waiting_share = waited_s / (waited_s + self.recent.iter().map(|step| step.worked_s).sum::<f64>());
-        if waiting_share > RELEASE_ABOVE || self.are_steps_short() {
+        let are_servers_idle = newest.servers_idle_share > SERVERS_IDLE_ABOVE;
+        let recruit_below = if are_servers_idle { RECRUIT_IDLE_BELOW } else { RECRUIT_BELOW };
+        let release_above = if are_servers_idle { RELEASE_IDLE_ABOVE } else { RELEASE_ABOVE };
+        if waiting_share > release_above || self.are_steps_short() {
             let recruited = self.members.values_mut().filter(|member| member.rests_until.is_none());
             if let Some(slowest) = recruited.max_by(|a, b| slowness(&a.pace).total_cmp(&slowness(&b.pace))) {
                 (slowest.rests_until, slowest.no_part) = (Some(steps), Some(NoPart::NotNeeded));
             }
-        } else if waiting_share < RECRUIT_BELOW && self.contributors().count() < CONTRIBUTORS_MAX {
+        } else if waiting_share < recruit_below && self.contributors().count() < CONTRIBUTORS_MAX {
             self.recruit(candidates, newest.published_s);
         }
     }
@@ -203,7 +214,10 @@ mod tests {
     fn after(team: &mut Team, steps: usize, (waited_s, worked_s): (f64, f64), servers: &[Candidate]) -> Vec<u8> {
         for _ in 0..steps {
             let own = Throughput { cost: 100.0, seconds: worked_s };
-            team.note_step(StepTimes { waited_s, worked_s, published_s: 0.1, cost: 100.0, own }, &BTreeMap::new());
+            team.note_step(
+                StepTimes { waited_s, worked_s, published_s: 0.1, cost: 100.0, own, servers_idle_share: 0.0 },
+                &BTreeMap::new(),
+            );
             team.adjust(servers);
         }
         team.contributors().map(|(server, _)| server.0[0]).collect()
@@ -219,6 +233,22 @@ mod tests {
         assert_eq!(team.no_part(servers[0].server), Some(NoPart::NotNeeded));
         assert_eq!(after(&mut Team::default(), 50, (0.0, 10.0), &candidates(&[1.0; 30])).len(), CONTRIBUTORS_MAX);
         assert_eq!(after(&mut Team::default(), 50, (0.0, 0.9), &servers), [0; 0]);
+    }
+
+    #[test]
+    fn a_leader_that_waits_recruits_only_servers_that_are_idle() {
+        let contributors = |servers_idle_share| {
+            let mut team = Team::default();
+            let own = Throughput { cost: 100.0, seconds: 10.0 };
+            let step =
+                StepTimes { waited_s: 6.0, worked_s: 10.0, published_s: 0.1, cost: 100.0, own, servers_idle_share };
+            for _ in 0..10 {
+                team.note_step(step, &BTreeMap::new());
+                team.adjust(&candidates(&[1.0; 3]));
+            }
+            team.contributors().count()
+        };
+        assert_eq!([0.1, 0.5].map(contributors), [0, 3]);
     }
 
     #[test]

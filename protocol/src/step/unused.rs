@@ -51,7 +51,7 @@ impl std::fmt::Display for UnusedEpisodes {
         let causes = [
             (self.stale, "too stale"),
             (self.given_up, "past the straggler timeout"),
-            (self.aborted, "given back by clients"),
+            (self.aborted, "aborted by clients"),
             (self.expired, "with expired leases"),
             (self.second_runs, "run twice"),
         ];

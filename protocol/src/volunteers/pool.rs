@@ -20,6 +20,7 @@ const TRIAL_TOKENS_MIN: u64 = 16;
 /// A volunteer gets at most so many times its checked tokens from a client in one step.
 const CREDIT_FACTOR: u64 = 8;
 const ON_TRIAL_MAX: usize = 4;
+const ON_ACCELERATED_TRIAL_MAX: usize = 16;
 /// After so long a volunteer on trial makes room for those that wait, so that silent ones cannot keep all places.
 const TRIAL_TURN: Duration = Duration::from_secs(120);
 /// Their ids fill half of a gossip message: 256 × 33 bytes.
@@ -29,7 +30,11 @@ const KNOWN_MAX: usize = 1024;
 
 /// See the module's documentation.
 #[derive(Clone, Debug, Default)]
-pub struct Pool(BTreeMap<NodeId, Volunteer>);
+pub struct Pool {
+    known: BTreeMap<NodeId, Volunteer>,
+    /// Whether more servers would make the job faster.
+    needs_servers: bool,
+}
 
 #[derive(Clone, Debug)]
 struct Volunteer {
@@ -48,12 +53,12 @@ impl Pool {
     fn entry(&mut self, node: NodeId, now: Timestamp) -> &mut Volunteer {
         let (state, tokens) = (VolunteerState::Away, Contribution::default());
         let status = VolunteerStatus { node, state, trial_tokens_left: TRIAL_TOKENS, suspension: None, tokens };
-        self.0.entry(node).or_insert(Volunteer { status, sum: 0.0, agent_failures: 0, since: now, departed: None })
+        self.known.entry(node).or_insert(Volunteer { status, sum: 0.0, agent_failures: 0, since: now, departed: None })
     }
 
     /// Begins a term or a job, with the volunteers that the last announcement accepted and with the job's tokens so far.
     pub fn begin(&mut self, now: Timestamp, accepted: &[NodeId], tokens: &BTreeMap<NodeId, Contribution>) {
-        self.0.values_mut().for_each(|volunteer| volunteer.status.tokens = Contribution::default());
+        self.known.values_mut().for_each(|volunteer| volunteer.status.tokens = Contribution::default());
         for node in accepted {
             let status = &mut self.entry(*node, now).status;
             if status.suspension.is_none() {
@@ -73,7 +78,7 @@ impl Pool {
     /// Takes what the trainer found. Returns whether that suspends the volunteer.
     pub fn handle_check(&mut self, now: Timestamp, check: &TokenCheck) -> bool {
         // Unsigned tokens can count against a volunteer, but never for it. They may also be an invited server's.
-        if check.is_vouched && !(check.is_refused && self.0.contains_key(&check.server)) {
+        if check.is_vouched && !(check.is_refused && self.known.contains_key(&check.server)) {
             return false;
         }
         let volunteer = self.entry(check.server, now);
@@ -90,7 +95,9 @@ impl Pool {
 
     /// Takes a fault that a client or the leader saw. Returns whether that suspends the volunteer.
     pub fn handle_fault(&mut self, now: Timestamp, server: NodeId, fault: Fault) -> bool {
-        let Some(volunteer) = self.0.get_mut(&server).filter(|it| it.status.suspension.is_none()) else { return false };
+        let Some(volunteer) = self.known.get_mut(&server).filter(|it| it.status.suspension.is_none()) else {
+            return false;
+        };
         let nats = match fault {
             Fault::Agent if volunteer.agent_failures + 1 < AGENT_FAILURES_MAX => {
                 volunteer.agent_failures += 1;
@@ -105,7 +112,7 @@ impl Pool {
     /// Notes a broken stream in an episode that was `leased` then. Returns whether it is another fault: a departure breaks
     /// the streams of all running episodes, and counts once.
     pub fn note_departure(&mut self, now: Timestamp, server: NodeId, leased: Option<Timestamp>) -> bool {
-        let Some(volunteer) = self.0.get_mut(&server) else { return true };
+        let Some(volunteer) = self.known.get_mut(&server) else { return true };
         let is_new = volunteer.departed.is_none() || leased > volunteer.departed;
         if is_new {
             volunteer.departed = Some(now);
@@ -115,7 +122,17 @@ impl Pool {
 
     /// Notes that an agent has ended an episode with tokens of `server`.
     pub fn handle_ended(&mut self, server: NodeId) {
-        self.0.entry(server).and_modify(|volunteer| volunteer.agent_failures = 0);
+        self.known.entry(server).and_modify(|volunteer| volunteer.agent_failures = 0);
+    }
+
+    /// Sets whether more servers would make the job faster.
+    pub fn set_needs_servers(&mut self, needs_servers: bool) {
+        self.needs_servers = needs_servers;
+    }
+
+    /// A liar wastes the episodes of its trial and returns with a new key, so any suspension ends the acceleration.
+    fn accelerates_trials(&self) -> bool {
+        self.needs_servers && self.statuses().all(|status| status.suspension.is_none())
     }
 
     /// Gives each volunteer its state. `serving` are those that serve the model now.
@@ -123,8 +140,9 @@ impl Pool {
         for node in serving {
             self.entry(*node, now);
         }
+        let on_trial_max = if self.accelerates_trials() { ON_ACCELERATED_TRIAL_MAX } else { ON_TRIAL_MAX };
         let mut queue: Vec<&mut Volunteer> = Vec::new();
-        for volunteer in self.0.values_mut() {
+        for volunteer in self.known.values_mut() {
             let status = &mut volunteer.status;
             let has_served_time = status.suspension.take_if(|suspension| suspension.until <= now).is_some();
             let turn_is_over = status.state == VolunteerState::OnTrial && now.since(volunteer.since) >= TRIAL_TURN;
@@ -140,7 +158,7 @@ impl Pool {
         // Whoever has a place keeps it, and a new key starts at the end of the queue.
         let has_place = |v: &Volunteer| matches!(v.status.state, VolunteerState::OnTrial | VolunteerState::Accepted);
         queue.sort_by_key(|v| (v.status.state != VolunteerState::Accepted, !has_place(v), v.since));
-        let (mut accepted, mut on_trial) = (0..ACCEPTED_MAX, 0..ON_TRIAL_MAX);
+        let (mut accepted, mut on_trial) = (0..ACCEPTED_MAX, 0..on_trial_max);
         for volunteer in queue {
             let place = match volunteer.status.trial_tokens_left {
                 0 => accepted.next().map(|_| VolunteerState::Accepted),
@@ -156,15 +174,15 @@ impl Pool {
 
     /// Keys are free, so those that have given least are forgotten first (I11).
     fn forget_the_least(&mut self) {
-        let Some(surplus) = self.0.len().checked_sub(KNOWN_MAX) else { return };
-        let mut all: Vec<&Volunteer> = self.0.values().collect();
+        let Some(surplus) = self.known.len().checked_sub(KNOWN_MAX) else { return };
+        let mut all: Vec<&Volunteer> = self.known.values().collect();
         all.sort_by_key(|Volunteer { status, since, .. }| {
             let has_place = matches!(status.state, VolunteerState::OnTrial | VolunteerState::Accepted);
             (has_place, status.tokens.trained, status.state == VolunteerState::Waiting, std::cmp::Reverse(*since))
         });
         let forgotten: Vec<NodeId> = all[..surplus].iter().map(|volunteer| volunteer.status.node).collect();
         for node in forgotten {
-            self.0.remove(&node);
+            self.known.remove(&node);
         }
     }
 
@@ -176,12 +194,19 @@ impl Pool {
         let checked = self.statuses().filter(|it| it.state == VolunteerState::Accepted).map(|it| it.tokens.trained);
         // Rounded, so that the announcement does not change with every step.
         let credit = checked.map(|tokens| CREDIT_FACTOR << tokens.max(TRIAL_TOKENS).ilog2()).collect();
-        Volunteers { accepted, on_trial, vocab_size: vocab_size as u64, staleness_max, credit }
+        Volunteers {
+            accepted,
+            on_trial,
+            vocab_size: vocab_size as u64,
+            staleness_max,
+            credit,
+            accelerates_trials: self.accelerates_trials(),
+        }
     }
 
     /// All volunteers, by id.
     pub fn statuses(&self) -> impl Iterator<Item = VolunteerStatus> {
-        self.0.values().map(|volunteer| volunteer.status)
+        self.known.values().map(|volunteer| volunteer.status)
     }
 }
 

@@ -25,6 +25,7 @@ fn check(n: u16, margins: Vec<f32>) -> TokenCheck {
         margins,
         is_conclusive: true,
         is_vouched: false,
+        is_check_only: false,
     }
 }
 
@@ -121,4 +122,21 @@ fn vouched_tokens_can_suspend_a_volunteer_but_do_not_shorten_its_trial() {
     assert!(!pool.handle_check(at(1), &vouched(2, vec![30.0])), "an invited server is no volunteer");
     assert_eq!(pool.statuses().map(|it| it.trial_tokens_left).collect::<Vec<_>>(), [TRIAL_TOKENS]);
     assert!(pool.handle_check(at(1), &vouched(1, vec![30.0])));
+}
+
+#[test]
+fn trials_are_accelerated_while_the_job_needs_servers_and_nobody_is_suspended() {
+    let mut pool = Pool::default();
+    let places_and_episodes = |pool: &mut Pool, now| {
+        pool.update(at(now), &nodes(0..30));
+        let list = pool.announce(9, 1);
+        (list.on_trial.len(), (0..400).filter_map(|seed| list.trial_for(seed)).count())
+    };
+    assert_eq!(places_and_episodes(&mut pool, 0), (4, 40));
+    pool.set_needs_servers(true);
+    assert_eq!(places_and_episodes(&mut pool, 1), (16, 100));
+    assert!(pool.handle_fault(at(2), node(0), Fault::Receipt));
+    assert_eq!(places_and_episodes(&mut pool, 2), (4, 40));
+    pool.update(at(602), &nodes(0..30));
+    assert_eq!(places_and_episodes(&mut pool, 603), (16, 100));
 }

@@ -5,6 +5,7 @@ use starling_protocol::Timestamp;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Admission, Bottleneck, Ledger};
+use starling_protocol::rollout::{FinishReason, Turn};
 use std::collections::VecDeque;
 
 /// Steps of one group of two episodes, all of one set.
@@ -79,19 +80,33 @@ fn an_episode_that_is_lost_with_its_client_runs_once_more_with_its_seed() {
     assert!(seeds[0] == seeds[1] && seeds[1] != seeds[2]);
 }
 
-/// The depth and the bottleneck after an hour with 10 s of training. An episode needs `work_s` of one of `servers`.
-fn settled(staleness_max: u32, work_s: f64, servers: f64) -> (u32, Option<Bottleneck>) {
-    let mut l = ledger(JobSpec { straggler_timeout_s: None, ..small(staleness_max) });
+/// The depth and the bottleneck after 20 minutes with 10 s of training. An episode needs `work_s` of one of the 32 places
+/// in the batch of one of `servers`.
+fn settled(staleness_max: u32, work_s: f64, servers: u32) -> (u32, Option<Bottleneck>) {
+    let mut l = ledger(JobSpec { straggler_timeout_s: None, group_size: 32, ..small(staleness_max) });
+    l.note_served(&vec![u64::MAX; servers as usize]);
     let (mut running, mut training) = (VecDeque::new(), None);
-    for now in (0..3600).map(|second| Timestamp(1000 * second)) {
+    for now in (0..1200).map(|second| Timestamp(1000 * second)) {
         let held: Vec<_> = running.iter().map(|(a, ..): &(Assignment, _, _)| a.into()).collect();
         let given = l.handle_claim(now, ALICE, 100, 0, &held).assignments;
-        let share = (servers / running.len() as f64).min(1.0);
+        let share = (f64::from(32 * servers) / running.len() as f64).min(1.0);
         running.iter_mut().for_each(|(.., left)| *left -= share);
         running.extend(given.into_iter().map(|a| (a, now, work_s)));
         while let Some((a, started, _)) = running.pop_front_if(|(.., left)| *left <= 0.0) {
             let mut came = rollout(&a, 1.0);
             (came.rollout.started, came.rollout.ended) = (started, now);
+            came.rollout.turns.push(Turn {
+                grammar: None,
+                timeline: 0,
+                prompt_len: 1,
+                completion_len: 1,
+                finish: FinishReason::Stop,
+                temperature: 1.0,
+                duration_ms: (now.0 - started.0).try_into().unwrap(),
+                receipt: None,
+                fork_cause: None,
+                agent: "main".into(),
+            });
             assert_eq!(l.handle_rollout(came), Admission::Accepted);
         }
         if let Some((_, next, consumed)) = training.take_if(|(until, ..): &mut (u64, _, Vec<_>)| *until <= now.0) {
@@ -104,9 +119,21 @@ fn settled(staleness_max: u32, work_s: f64, servers: f64) -> (u32, Option<Bottle
 
 #[test]
 fn the_depth_grows_only_as_far_as_it_makes_steps_quicker() {
-    assert_eq!(settled(8, 5.0, 100.0), (1, Some(Bottleneck::Training)));
-    assert_eq!(settled(8, 45.0, 100.0), (5, Some(Bottleneck::Training)));
-    assert_eq!(settled(2, 45.0, 100.0).0, 2);
-    let one_server = settled(8, 45.0, 1.0);
-    assert!(matches!(one_server, (..=3, Some(Bottleneck::Generation))), "{one_server:?}");
+    assert_eq!(settled(8, 5.0, 100), (1, Some(Bottleneck::Training)));
+    // Five suffice, and the ledger tries one less every few steps.
+    let many_servers = settled(8, 45.0, 100);
+    assert!(matches!(many_servers, (4..=5, Some(Bottleneck::Training))), "{many_servers:?}");
+    assert_eq!(settled(2, 45.0, 100).0, 2);
+    let one_server = settled(8, 45.0, 1);
+    assert!(matches!(one_server, (..=2, Some(Bottleneck::Generation))), "{one_server:?}");
+}
+
+#[test]
+fn whole_groups_of_later_steps_do_not_count_for_the_next_one() {
+    let mut l = ledger(small(1));
+    let given = claim(&mut l, ALICE, 4);
+    end(&mut l, &given[2..]);
+    assert_eq!((l.whole_groups(), l.groups_of_next_step()), (1, 0));
+    end(&mut l, &given[..2]);
+    assert_eq!(l.groups_of_next_step(), 1);
 }

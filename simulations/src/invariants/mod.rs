@@ -16,6 +16,8 @@ mod i8_never_back;
 mod i9_one_lease;
 mod named_waits;
 mod own_episodes;
+mod parts_once;
+mod second_replica;
 mod steps_go_on;
 mod tasks_in_order;
 mod whole_groups;
@@ -115,6 +117,8 @@ pub fn all(scenario: &Scenario, seed: u64) -> Vec<Box<dyn Invariant>> {
         Box::new(i13_only_invited::OnlyInvited { strangers: strangers.clone(), banned: scenario.banned(), models }),
         Box::new(own_episodes::OwnEpisodes { strangers }),
         Box::new(checked_tokens::CheckedTokens),
+        Box::new(parts_once::PartsOnce),
+        Box::new(second_replica::SecondReplica::new(scenario)),
         Box::new(ends_together::EndsTogether::default()),
         Box::new(named_waits::NamedWaits),
         Box::new(steps_go_on::StepsGoOn::new(scenario)),

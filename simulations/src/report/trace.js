@@ -193,6 +193,8 @@ function words(e) {
     case 'served': return `${who}'s engine takes version ${num(e.version)} of ${e.model}, weights ${short(e.weights)}`;
     case 'trained': return `${who} trained on ${count(e.tokens)} tokens; of strangers', ${count(e.passed)} passed and ${count(e.refused)} were refused`;
     case 'asked_uncheckable': return `${who} was asked for a completion that cannot be checked`;
+    case 'summed': return `${who} added up the gradient of ${count(e.tokens)} tokens in a shared step`;
+    case 'asked_for_parts': return `${who}, a stranger, was asked for parts of a gradient`;
     case 'gauge': return `${who}: ${e.gauge} ${count(e.value)} of at most ${count(e.limit)}`;
     case 'waits': return `${who} has waited for ${(e.since.secs + e.since.nanos / 1e9).toFixed(1)} s: ${e.reason ?? 'it gives no reason'}`;
     case 'violation': return `VIOLATION of ${e.invariant}: ${e.conflict}`;

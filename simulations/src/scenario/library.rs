@@ -77,6 +77,7 @@ pub const SCALE: &[(&str, &str)] = &[
     ("homes-4", include_str!("../../scenarios/pool/homes-4.toml")),
     ("homes-16", include_str!("../../scenarios/pool/homes-16.toml")),
     ("homes-64", include_str!("../../scenarios/pool/homes-64.toml")),
+    ("friends-7-homes-56", include_str!("../../scenarios/pool/friends-7-homes-56.toml")),
 ];
 
 /// The text of a scenario in either list, by name.

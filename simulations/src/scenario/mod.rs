@@ -23,6 +23,7 @@ use crate::event::NodeIx;
 use serde::{Deserialize, Deserializer};
 use starling_protocol::record::Role;
 use std::collections::{BTreeMap, BTreeSet};
+use std::num::NonZeroU32;
 use std::time::Duration;
 
 /// A checked scenario.
@@ -195,6 +196,9 @@ pub struct Device {
     /// Set for a GPU with batching, prefill and a KV cache: its speed as a multiple of an RTX 4090's with a 4B model.
     /// `tokens_per_s` and `train_ms` do not apply then.
     pub gpu_speed: Option<f64>,
+    /// Divides a GPU's KV cache and the time of its turns, for a scenario whose episodes are so many times shorter than
+    /// the real ones that they stand for.
+    pub gpu_scale: Option<NonZeroU32>,
 }
 
 /// Episodes whose lengths are log-normal. The task and the seed each make half of the variance.
@@ -242,6 +246,7 @@ impl Default for Device {
             memory_gib: default_memory(),
             external: None,
             gpu_speed: None,
+            gpu_scale: None,
         }
     }
 }

@@ -136,7 +136,7 @@ impl Compute for SimCompute {
         let engine = SimEngine {
             compute: self.clone(),
             model: model_of(&files["config.json"]).map_err(ComputeError::External)?,
-            weights: Mutex::new((hash_of_weights(weights.base.first()), version)),
+            weights: Arc::new(Mutex::new((hash_of_weights(weights.base.first()), version))),
             queue: Arc::default(),
             life: Arc::new(Mutex::new(Life::begin(&self.device))),
         };
@@ -176,7 +176,7 @@ impl Compute for SimCompute {
 struct SimEngine {
     compute: SimCompute,
     model: ModelName,
-    weights: Mutex<(Hash, PolicyVersion)>,
+    weights: Arc<Mutex<(Hash, PolicyVersion)>>,
     queue: Arc<AtomicUsize>,
     life: Arc<Mutex<Life>>,
 }
@@ -238,11 +238,10 @@ impl Engine for SimEngine {
         }
         self.queue.fetch_add(1, Ordering::Relaxed);
         let queued = Queued(self.queue.clone());
-        let (weights, version) = self.weights();
+        let served = self.weights.clone();
         let (compute, queue, life) = (self.compute.clone(), self.queue.clone(), self.life.clone());
         drop(spawn(async move {
             let _queued = queued;
-            let mut draws = Draws::new(weights, request.sampling.seed, &request.prompt, request.sampling.drawn);
             let chance = (request.sampling.seed % 1000) as f64 / 1000.0;
             let picks = compute.as_volunteer.iter().flatten().any(|lies| lies.should_lie(Lie::PickTokens, chance));
             let max = request.sampling.max_tokens;
@@ -253,6 +252,15 @@ impl Engine for SimEngine {
                 compute.recorder.meter(|meter, _| meter.prefill_computed += computed as u64);
                 sequence = Some(admitted);
             }
+            let draws_after = |sampled: u32| {
+                let (weights, version) = *served.lock();
+                let mut draws = Draws::new(weights, request.sampling.seed, &request.prompt, request.sampling.drawn);
+                draws.skip(sampled);
+                (draws, version)
+            };
+            let (mut draws, mut version) = draws_after(0);
+            // vLLM keeps the former adapters for one more version. A volunteer's engine may not.
+            let kept_versions = u64::from(!request.sampling.recomputes_after_swap);
             while n < max {
                 let life = *life.lock();
                 if life.is_over() {
@@ -267,6 +275,11 @@ impl Engine for SimEngine {
                 }
                 let since = compute.recorder.now();
                 let burst = if let Some(sequence) = &mut sequence {
+                    let needs_new_weights = served.lock().1.steps() > version.steps() + kept_versions;
+                    if let Some(computed) = sequence.recompute(needs_new_weights) {
+                        compute.recorder.meter(|meter, _| meter.prefill_computed += computed as u64);
+                        (draws, version) = draws_after(n);
+                    }
                     match sequence.burst(max - n, compute.slowness.factor()).await {
                         Ok(burst) => burst,
                         Err(delay) if sink.progress(delay) => continue,
@@ -279,7 +292,10 @@ impl Engine for SimEngine {
                     sleep(compute.slowness.stretch(Duration::from_secs_f64(share * f64::from(burst)))).await;
                     burst
                 };
-                compute.recorder.meter(|meter, now| meter.note_busy(compute.node, Work::Generation, since..now));
+                compute.recorder.meter(|meter, now| {
+                    meter.note_busy(compute.node, Work::Generation, since..now);
+                    *meter.sampled.entry(compute.node).or_default() += u64::from(burst.min(max - n));
+                });
                 for _ in 0..burst.min(max - n) {
                     n += 1;
                     let mut token = draws.next(version);
@@ -306,6 +322,10 @@ impl Engine for SimEngine {
             life.ready_at = life.ready_at.max(Instant::now() + Duration::from_millis(external.reload_ms));
         }
         Ok(())
+    }
+
+    fn shares_device_with_trainer(&self) -> bool {
+        self.compute.gpu.is_some()
     }
 
     fn failure(&self) -> Option<String> {
@@ -335,6 +355,9 @@ impl Draws {
         let mut reader = h.finalize_xof();
         reader.set_position(4 * drawn as u64);
         Self { reader }
+    }
+    fn skip(&mut self, tokens: u32) {
+        self.reader.set_position(self.reader.position() + 4 * u64::from(tokens));
     }
     pub(super) fn next(&mut self, version: PolicyVersion) -> SampledToken {
         let mut bytes = [0; 4];
@@ -413,6 +436,11 @@ impl SimTrainer {
     }
 
     async fn step_alone(self, input: StepInput) -> Result<Stepped, ComputeError> {
+        // The short steps by which a device is measured take no turn.
+        let takes_turn = self.compute.adapter_mib > 0 && input.samples.iter().any(|sample| sample.episode.is_some());
+        if let Some(gpu) = self.compute.gpu.as_ref().filter(|_| takes_turn) {
+            gpu.take_turn().await;
+        }
         self.take_time(&input.samples).await?;
         if input.samples.iter().flat_map(|sample| &sample.images).any(|span| !input.images.contains_key(&span.image)) {
             return Err(ComputeError::External("an image of the batch is missing".into()));

@@ -7,7 +7,7 @@ use starling_protocol::{Lineage, PolicyVersion, RolloutId};
 use starling_storage::FileOp;
 use starling_storage::schema::{hash_at_end, split_numbered_key, split_raft_meta_key};
 use starling_storage::steps::StoredStep;
-use starling_storage::{Batch, Durability, Family, MemoryStore, Op, Store, StoreError, passes_on};
+use starling_storage::{Batch, Durability, Family, MemoryStore, Op, Store, StoreError, blobs, passes_on};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -117,6 +117,10 @@ impl SimDisk {
     fn record_step(&self, key: &[u8], value: &[u8]) {
         let (Some((model, _)), Ok(row)) = (split_numbered_key(key), StoredStep::from_row(value)) else { return };
         let StoredStep { step, logged } = row;
+        self.recorder.meter(|meter, _| meter.staleness.extend([(step.version.steps(), step.metrics.staleness_mean)]));
+        let holders = self.recorder.indices(&step.holders);
+        let lacks_weights =
+            holders.contains(&self.node) && !blobs::is_held(&self.inner, &step.weights).unwrap_or(false);
         self.recorder.record(Event::Applied {
             node: self.node,
             model,
@@ -125,7 +129,8 @@ impl SimDisk {
             term: step.term,
             logged,
             weights: step.weights.hash,
-            holders: self.recorder.indices(&step.holders),
+            holders,
+            lacks_weights,
             consumed: step.consumed,
             sets: step.sets,
         });

@@ -2,6 +2,7 @@
 //!
 //! All sequences advance by one token in a pass. Prefill and training hold up the passes, and a sequence waits while the
 //! KV cache has no room for it, or for one that is ahead of it in the queue.
+//! A running sequence computes its context again when it changes to new weights, and after a turn of the trainer.
 
 use parking_lot::Mutex;
 use starling_compute::{GenerateRequest, Sample, TokenSink};
@@ -16,6 +17,8 @@ const PASS_S: (f64, f64) = (0.0103, 0.000_68);
 const PREFILL_TOKENS_PER_S: f64 = 14_000.0;
 const TRAIN_TOKENS_PER_S: f64 = 4000.0;
 const KV_TOKENS: usize = 100_000;
+/// A sampler takes so many seconds to leave its GPU to the trainer and to come back.
+const TURN_S: f64 = 4.0;
 /// Tokens a second with a full KV cache, and as many tokens of prefill.
 pub(crate) const TOKENS_PER_S: f64 = 934.0;
 /// Tokens are sent in bursts, so that episodes of real length are cheap to simulate.
@@ -24,6 +27,8 @@ const BURST: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(crate) struct Gpu {
     speed: f64,
+    /// See [`crate::scenario::Device::gpu_scale`].
+    scale: u32,
     state: Mutex<State>,
 }
 
@@ -38,6 +43,8 @@ struct State {
     stalled: Duration,
     stalled_until: Instant,
     trains_until: Instant,
+    /// The number of the trainer's turns so far.
+    turns: u64,
     /// Finished sequences whose keys and values are still there, newest first.
     cached: VecDeque<Vec<u32>>,
 }
@@ -48,6 +55,8 @@ pub(super) struct Sequence<'a> {
     pub(super) tokens: Vec<u32>,
     /// The part of the next token that is done.
     progress: f64,
+    /// [`State::turns`] when its context was computed.
+    turns: u64,
     _room: Room<'a>,
 }
 
@@ -79,19 +88,20 @@ impl State {
 }
 
 impl Gpu {
-    pub(crate) fn new(speed: f64) -> Self {
+    pub(crate) fn new(speed: f64, scale: u32) -> Self {
         let now = Instant::now();
         let state = State {
             running: 0,
-            free_tokens: KV_TOKENS,
+            free_tokens: KV_TOKENS / scale as usize,
             waiting: BTreeMap::new(),
             arrivals: 0,
             stalled: Duration::ZERO,
             stalled_until: now,
             trains_until: now,
+            turns: 0,
             cached: VecDeque::new(),
         };
-        Self { speed, state: Mutex::new(state) }
+        Self { speed, scale, state: Mutex::new(state) }
     }
 
     /// Holds up the passes for so many seconds at speed 1. Returns the end.
@@ -108,24 +118,29 @@ impl Gpu {
         state.stalled_until.max(Instant::now()) - state.stalled
     }
 
-    /// Takes the time of a step. Each former version that a volunteer used in a sample costs a forward pass.
+    /// Takes the time of a step. If a sample has stale tokens of volunteers, each version that sampled some of its checked
+    /// tokens costs a forward pass up to the last of them.
     pub(super) async fn train(&self, samples: &[Sample], slowness: f64) {
         let cost = |sample: &Sample| {
-            let ages = sample.checked.iter().filter_map(|claim| sample.staleness.get(claim.tokens.start));
-            let mut ages: Vec<_> = ages.filter(|age| **age > 0).collect();
-            ages.sort_unstable();
-            ages.dedup();
-            sample.tokens.len() as f64 * (1.0 / TRAIN_TOKENS_PER_S + ages.len() as f64 / PREFILL_TOKENS_PER_S)
+            let mut last_of_age = BTreeMap::new();
+            for token in sample.checked.iter().flat_map(|claim| claim.tokens.clone()) {
+                last_of_age.extend(sample.staleness.get(token).map(|age| (*age, token)));
+            }
+            let is_checked_ahead = sample.is_check_only || last_of_age.keys().any(|age| *age > 0);
+            let checked = if is_checked_ahead { last_of_age.values().sum() } else { 0 };
+            let trained = if sample.is_check_only { 0 } else { sample.tokens.len() };
+            trained as f64 / TRAIN_TOKENS_PER_S + checked as f64 / PREFILL_TOKENS_PER_S
         };
         let end = self.stall(slowness * samples.iter().map(cost).sum::<f64>());
         self.state.lock().trains_until = end;
         sleep_until(end).await;
     }
 
-    /// Takes the time in which the sampler goes to sleep and wakes again, which discards its cached prefixes.
-    pub(super) async fn take_turn(&self, seconds: f64) {
+    /// Takes the time in which the sampler goes to sleep and wakes again, which discards its KV cache.
+    pub(super) async fn take_turn(&self) {
+        self.state.lock().turns += 1;
         self.clear_cache();
-        let end = self.stall(seconds * self.speed);
+        let end = self.stall(TURN_S / f64::from(self.scale) * self.speed);
         self.state.lock().trains_until = end;
         sleep_until(end).await;
     }
@@ -136,7 +151,8 @@ impl Gpu {
     }
 
     fn trains(&self) -> bool {
-        Instant::now() < self.state.lock().trains_until
+        // The timer that ends one part of a step, and so begins the next one, may fire a millisecond late.
+        Instant::now() < self.state.lock().trains_until + Duration::from_millis(2)
     }
 
     /// Waits for room, and queues the prefill. Returns the number of its tokens too, or `None` if the caller has left.
@@ -145,7 +161,7 @@ impl Gpu {
         GenerateRequest { prompt, sampling, .. }: &GenerateRequest,
         sink: &mut dyn TokenSink,
     ) -> Option<(Sequence<'_>, usize)> {
-        let mean_len = (prompt.len() + sampling.max_tokens as usize / 2).min(KV_TOKENS);
+        let mean_len = (prompt.len() + sampling.max_tokens as usize / 2).min(KV_TOKENS / self.scale as usize);
         let (admit, mut admitted) = oneshot::channel();
         let room = {
             let mut state = self.state.lock();
@@ -171,13 +187,26 @@ impl Gpu {
             free.is_some()
         });
         state.running += 1;
+        let turns = state.turns;
         drop(state);
         self.stall(new as f64 / PREFILL_TOKENS_PER_S);
-        Some((Sequence { gpu: self, tokens: prompt.clone(), progress: 0.0, _room: room }, new))
+        Some((Sequence { gpu: self, tokens: prompt.clone(), progress: 0.0, turns, _room: room }, new))
     }
 }
 
 impl Sequence<'_> {
+    /// Queues the prefill of its whole context if it `needs_new_weights`, or if a turn has discarded the KV cache. Returns
+    /// the number of those tokens, or `None` if nothing is computed now.
+    pub(super) fn recompute(&mut self, needs_new_weights: bool) -> Option<usize> {
+        let turns = self.gpu.state.lock().turns;
+        if self.gpu.trains() || (turns == self.turns && !needs_new_weights) {
+            return None;
+        }
+        self.turns = turns;
+        self.gpu.stall(self.tokens.len() as f64 / PREFILL_TOKENS_PER_S);
+        Some(self.tokens.len())
+    }
+
     /// Waits for a burst of at most `left` tokens. Returns their number, or why there are none.
     pub(super) async fn burst(&mut self, left: u32, slowness: f64) -> Result<u32, Delay> {
         let gpu = self.gpu;

@@ -88,6 +88,8 @@ fn is_of_an_episode(event: &Event) -> bool {
         | Event::Rotted { .. }
         | Event::Trained { .. }
         | Event::AskedUncheckable { .. }
+        | Event::Summed { .. }
+        | Event::AskedForParts { .. }
         | Event::Served { .. } => false,
     }
 }

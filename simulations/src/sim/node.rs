@@ -224,7 +224,10 @@ impl SimNode {
             slowness: self.slowness.clone(),
             boasts: self.lies.iter().any(|lies| lies.claims_speed()),
             checks,
-            gpu: self.device.gpu_speed.map(|speed| Arc::new(super::gpu::Gpu::new(speed))),
+            gpu: self
+                .device
+                .gpu_speed
+                .map(|speed| Arc::new(super::gpu::Gpu::new(speed, self.device.gpu_scale.map_or(1, u32::from)))),
             adapter_mib: around.job.adapter_mib,
             as_volunteer: (checks && self.group.admission != Admission::Invited).then(|| self.lies.clone()),
             recorder: around.recorder.clone(),

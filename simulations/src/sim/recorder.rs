@@ -37,6 +37,7 @@ struct State {
     /// Nodes by identity. The map is never iterated: its order means nothing.
     ids: HashMap<NodeId, NodeIx>,
     names: Names,
+    strangers: BTreeSet<NodeIx>,
     hasher: blake3::Hasher,
     /// Bytes that the hasher does not have yet.
     pending: Vec<u8>,
@@ -93,6 +94,7 @@ impl Recorder {
         let state = State {
             ids,
             names,
+            strangers: scenario.strangers(),
             hasher: blake3::Hasher::new(),
             pending: Vec::with_capacity(PENDING_BYTES),
             events: 0,
@@ -118,6 +120,10 @@ impl Recorder {
     /// The run's number of a node.
     pub(crate) fn index(&self, node: NodeId) -> Option<NodeIx> {
         self.lock().ids.get(&node).copied()
+    }
+    /// The node's index, if it has no invitation.
+    pub(crate) fn as_stranger(&self, node: NodeId) -> Option<NodeIx> {
+        self.index(node).filter(|index| self.lock().strangers.contains(index))
     }
     /// Gives a node another identity; events about its earlier ones still belong to it.
     pub(crate) fn rename(&self, node: NodeIx, id: NodeId) {

@@ -1,10 +1,11 @@
 //! The modelled trainer in a shared step.
 //!
 //! A modelled gradient is the list of its samples' hashes, with the hash of the weights at which it was computed. The
-//! leader's trainer panics, which fails the run, unless the step has each sample once and all at its own weights.
+//! leader's trainer reports what the step's gradient consists of, and `invariants::parts_once` judges that.
 
 use super::checks::Checker;
 use super::compute::{SimTrainer, hash_of_weights};
+use crate::event::Event;
 use starling_compute::train::batch::BatchSize;
 use starling_compute::train::shared::{self, GradientSum, PartReport, SharedWork, Work};
 use starling_compute::{ComputeError, ModelWeights, Sample, SharingTrainer, StepInput, Stepped, TrainError};
@@ -17,20 +18,18 @@ use std::collections::BTreeSet;
 use tokio::sync::oneshot;
 use tokio::time::sleep_until;
 
-/// A sampler takes so many seconds to leave its GPU and to come back.
-const TURN_S: f64 = 4.0;
-
 #[derive(Debug, Default, serde::Serialize, serde::Deserialize)]
 struct Gradient {
     weights: Hash,
     samples: Vec<Hash>,
     trained_tokens: usize,
     is_poisoned: bool,
+    outdated_sums: usize,
 }
 
 impl Gradient {
     fn add(&mut self, mut other: Self) {
-        assert_eq!(self.weights, other.weights, "a sum was computed at other weights than the step's");
+        self.outdated_sums += usize::from(self.weights != other.weights);
         self.samples.append(&mut other.samples);
         self.trained_tokens += other.trained_tokens;
         self.is_poisoned |= other.is_poisoned;
@@ -51,7 +50,7 @@ impl SimTrainer {
     async fn begin_turn(&self) -> Gradient {
         sleep_until(self.life.ready_at).await;
         if let Some(gpu) = &self.compute.gpu {
-            gpu.take_turn(TURN_S).await;
+            gpu.take_turn().await;
         }
         Gradient { weights: hash_of_weights(&self.inner.lock().weights), ..Gradient::default() }
     }
@@ -92,9 +91,14 @@ impl SimTrainer {
                 Work::End(of_parts) => break total.add(&of_parts),
             }
         }
-        assert_eq!(gradient.trained_tokens, planned.tokens, "a part is missing, or counts twice");
         let samples: BTreeSet<Hash> = gradient.samples.iter().copied().collect();
-        assert_eq!(samples.len(), gradient.samples.len(), "a part counts twice");
+        self.compute.recorder.record(Event::Summed {
+            node: self.compute.node,
+            planned_tokens: planned.tokens,
+            tokens: gradient.trained_tokens,
+            repeated_samples: gradient.samples.len() - samples.len(),
+            outdated_sums: gradient.outdated_sums,
+        });
         let report = {
             let checker = &mut self.inner.lock().checker;
             checker.is_poisoned |= gradient.is_poisoned;
@@ -104,7 +108,6 @@ impl SimTrainer {
     }
 
     async fn sum_parts(self, mut work: SharedWork) -> Result<GradientSum, ComputeError> {
-        assert!(self.compute.as_volunteer.is_none(), "a volunteer computes a gradient");
         let (planned, config) = (work.planned, self.inner.lock().checker.config.clone());
         let mut gradient = self.begin_turn().await;
         while let Work::Part { samples, done } = work.queue.recv().await.ok_or_else(|| failed(TrainError::Stopped))? {

@@ -3,6 +3,7 @@
 use super::recorder::Recorder;
 use crate::event::{Event, Gauge, NodeIx};
 use starling_core::NodeCore;
+use starling_core::client::Client;
 use starling_core::runtime::spawn;
 use starling_protocol::ModelName;
 use starling_protocol::control::JobEnd;
@@ -15,6 +16,8 @@ use tokio::time::{Instant, sleep};
 const GROUPS_BEAT: Duration = Duration::from_millis(100);
 /// How often queues, tables and waits are checked.
 const BOOKS_BEAT: Duration = Duration::from_secs(1);
+/// How often the size of a leader's or a client's whole state is measured.
+const STATE_BEAT: Duration = Duration::from_secs(1000);
 /// Most node records that membership may keep.
 const RECORDS_MAX: u64 = 20_000;
 
@@ -22,6 +25,24 @@ const RECORDS_MAX: u64 = 20_000;
 pub(crate) fn start(core: &Arc<NodeCore>, node: NodeIx, recorder: &Recorder) {
     drop(spawn(watch_groups(core.clone(), node, recorder.clone())));
     drop(spawn(watch_books(core.clone(), node, recorder.clone())));
+    drop(spawn(watch_leaders_state(core.clone(), recorder.clone())));
+}
+
+async fn watch_leaders_state(core: Arc<NodeCore>, recorder: Recorder) {
+    loop {
+        sleep(STATE_BEAT).await;
+        for dump in core.groups().models().iter().filter_map(|model| core.leader(model)?.dump_state()) {
+            recorder.meter(|meter, _| meter.note_state("leader", &dump));
+        }
+    }
+}
+
+pub(super) async fn watch_clients_state(client: Client, recorder: Recorder) {
+    loop {
+        sleep(STATE_BEAT).await;
+        let dump = format!("{client:?}");
+        recorder.meter(|meter, _| meter.note_state("client", &dump));
+    }
 }
 
 async fn watch_groups(core: Arc<NodeCore>, node: NodeIx, recorder: Recorder) {

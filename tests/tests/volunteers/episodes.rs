@@ -174,7 +174,7 @@ async fn episodes_under_a_grammar_train_although_their_volunteer_stalls_in_the_t
     let report = pool.mesh.root().join("report");
     let summary = leader.cli_json(&["job", "report", &job, "--out", &report.display().to_string()]).await?;
     let page = std::fs::read_to_string(report.join("index.html"))?;
-    ensure!(summary["unused"]["aborted"] == 1 && page.contains("given back by clients"), "{summary}");
+    ensure!(summary["unused"]["aborted"] == 1 && page.contains("aborted by clients"), "{summary}");
     pool.mesh.passed();
     Ok(())
 }

@@ -223,6 +223,9 @@ pub struct Submission {
     /// The file names no learning rate, so the node, which knows the model, chooses it.
     #[serde(default)]
     pub chooses_learning_rate: bool,
+    /// The `staleness_max` that replaces the spec's if the model has several invited servers, all of release 0.5.0 or newer.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pool_staleness_max: Option<u32>,
     /// A supervised job that runs before this one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_start: Option<WarmStart>,
@@ -263,6 +266,7 @@ impl Submission {
             files: Vec::new(),
             only_existing: false,
             chooses_learning_rate: false,
+            pool_staleness_max: None,
             warm_start: None,
             teacher: None,
             share_gated_weights: false,

@@ -100,7 +100,7 @@ impl Reason {
             Self::AgentsFail => "`starling agent status` and `starling status` show the newest failure in full.",
             Self::NoAgent => "`starling agent deploy DIR` deploys an agent to the clients.",
             Self::NoInvitation => {
-                "Ask an invited node for a `starling ticket`, and start this one with `starling join TICKET`."
+                "Run `starling ticket` on an invited node, and restart this node with `starling join TICKET`."
             }
             Self::PeersUnreachable => "`starling doctor` checks each address and reports what blocks it.",
             Self::PeerMissed => {

@@ -119,7 +119,8 @@ impl Replay<'_> {
         completion: &ConstrainedCompletion,
         choices: Option<&[Option<TokenMask>]>,
     ) {
-        let figures = &mut self.report.figures;
+        // The figures are of the tokens that train.
+        let figures = if sample.is_check_only { &mut StepGrammar::default() } else { &mut self.report.figures };
         sample.masks.resize(sample.tokens.len(), None);
         for (position, at) in completion.tokens.clone().enumerate().skip(completion.context_len) {
             // The trainer computes the behaviour log-probability of a checked token itself.
@@ -219,6 +220,7 @@ fn refusals(sample: &Sample, lie: usize) -> impl Iterator<Item = TokenCheck> {
         is_refused: true,
         is_conclusive: part.tokens.contains(&lie),
         is_vouched: part.is_vouched,
+        is_check_only: sample.is_check_only,
     })
 }
 

@@ -35,6 +35,8 @@ pub struct Sample {
     pub episode: Option<u64>,
     /// Completions of untrusted servers. Their draws are repeated, and their `behaviour_logprobs` are not read.
     pub checked: Vec<CheckedTokens>,
+    /// Whether the sample leaves the batch after its check, and so changes neither the gradient nor its denominators.
+    pub is_check_only: bool,
     /// The tokens that stand for images, ascending.
     pub images: Vec<ImageSpan>,
     /// Completions whose grammar is still to be [replayed](crate::replay). Trainers do not read them.

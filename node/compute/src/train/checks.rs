@@ -39,20 +39,27 @@ pub(super) fn findings(sample: &Sample, margins: &[f32], former: usize) -> Vec<T
         let goes_on = previous.replace((part, is_conclusive)) == Some((part, is_conclusive));
         match found.last_mut().filter(|_| goes_on) {
             Some(last) => last.margins.push(*margin),
-            None => found.push(TokenCheck { server, margins: vec![*margin], is_refused, is_conclusive, is_vouched }),
+            None => found.push(TokenCheck {
+                server,
+                margins: vec![*margin],
+                is_refused,
+                is_conclusive,
+                is_vouched,
+                is_check_only: sample.is_check_only,
+            }),
         }
     }
     found
 }
 
-/// Checks the samples with stale tokens before any gradient, or `all`. Returns the batch without those that fail; the
-/// others have the trainer's own log-probabilities as their behaviour, and nothing left to check.
+/// Checks the samples with stale tokens before any gradient, or `all`. Returns the batch without those that fail or are
+/// only checked; the others have the trainer's own log-probabilities as their behaviour, and nothing left to check.
 pub(super) fn ahead<'a>(
     model: &mut dyn TrainableModel,
     batch: &'a [Sample],
     all: bool,
 ) -> Result<(Cow<'a, [Sample]>, Vec<TokenCheck>), TrainError> {
-    let is_due = |sample: &Sample| checked(sample).any(|t| all || staleness(sample, t) > 0);
+    let is_due = |sample: &Sample| sample.is_check_only || checked(sample).any(|t| all || staleness(sample, t) > 0);
     let mut scores: BTreeMap<usize, BTreeMap<usize, TokenScore>> =
         (0..batch.len()).filter(|i| is_due(&batch[*i])).map(|i| (i, BTreeMap::new())).collect();
     if scores.is_empty() {
@@ -79,7 +86,7 @@ pub(super) fn ahead<'a>(
         if let Some(scores) = scores.get(&i) {
             let margins: Vec<f32> = scores.values().map(|score| score.margin).collect();
             checks.extend(findings(&sample, &margins, former));
-            if is_refused(margins) && !planted::has(Bug::TrainRefused) {
+            if sample.is_check_only || (is_refused(margins) && !planted::has(Bug::TrainRefused)) {
                 continue;
             }
             sample.checked.clear();

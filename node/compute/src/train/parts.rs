@@ -33,14 +33,14 @@ pub fn cost_of(samples: &[Sample]) -> f64 {
     samples.iter().map(|sample| used(&sample.loss_mask).max(1) as f64 * passes(sample)).sum()
 }
 
-/// Returns the episodes with images, which stay with the leader as only it has fetched those, and the parts of the rest in
-/// the batch's order.
+/// Returns the episodes that stay with the leader, and the parts of the rest in the batch's order. Only the leader has
+/// fetched the images, and samples that are only checked are too few to be worth sending.
 #[must_use]
 pub fn cut(batch: Vec<Sample>) -> (Vec<Sample>, Vec<Part>) {
     let tokens_of = |samples: &[Sample]| samples.iter().map(|sample| sample.tokens.len()).sum::<usize>();
     let largest = CALL_LEN_BYTES_MAX / TOKEN_BYTES_MAX / 2;
     let usual = (tokens_of(&batch) / PARTS).clamp(PART_TOKENS_MIN, largest / SHARED_PREFIX_FACTOR);
-    let (mut with_images, mut parts) = (Vec::new(), Vec::<Vec<Sample>>::new());
+    let (mut own, mut parts) = (Vec::new(), Vec::<Vec<Sample>>::new());
     let (ranges, mut samples) = (episodes(&batch), batch.into_iter());
     for range in ranges {
         let mut episode: Vec<Sample> = samples.by_ref().take(range.len()).collect();
@@ -48,15 +48,15 @@ pub fn cut(batch: Vec<Sample>) -> (Vec<Sample>, Vec<Part>) {
             let is_related = part.last().is_some_and(|last| has_long_common_prefix(last, &episode[0]));
             tokens_of(part) + tokens_of(&episode) / 2 < if is_related { SHARED_PREFIX_FACTOR * usual } else { usual }
         };
-        if episode.iter().any(|sample| !sample.images.is_empty()) {
-            with_images.append(&mut episode);
+        if episode.iter().any(|sample| sample.is_check_only || !sample.images.is_empty()) {
+            own.append(&mut episode);
         } else if let Some(part) = parts.last_mut().filter(has_room) {
             part.append(&mut episode);
         } else {
             parts.push(episode);
         }
     }
-    (with_images, parts.into_iter().map(|samples| Part { shape: shape_of(&samples), samples }).collect())
+    (own, parts.into_iter().map(|samples| Part { shape: shape_of(&samples), samples }).collect())
 }
 
 /// Whether computing the two apart would repeat a quarter of the second.
@@ -125,6 +125,7 @@ impl PackedSamples {
                 checked,
                 masks,
                 images: _,
+                is_check_only: _,
                 constrained: _,
             } = sample;
             let masks = masks.into_iter().map(|mask| mask.map(&mut index_of)).collect();
@@ -185,8 +186,8 @@ mod tests {
     fn parts_have_whole_episodes_in_order_and_keep_long_prefixes_together() {
         let batch = |prefix| (0..256).map(|timeline| sample(timeline / 2, prefix, 500)).collect::<Vec<_>>();
         for (prefix, count) in [(20, 64), (400, 16)] {
-            let (with_images, parts) = cut(batch(prefix));
-            assert_eq!((with_images.len(), parts.len()), (0, count));
+            let (own, parts) = cut(batch(prefix));
+            assert_eq!((own.len(), parts.len()), (0, count));
             assert!(parts.iter().all(|part| part.samples.len() % 2 == 0 && !part.shape.is_local));
             assert_eq!(parts.into_iter().flat_map(|part| part.samples).collect::<Vec<_>>(), batch(prefix));
         }

@@ -47,8 +47,8 @@ pub(super) struct Attempt {
     /// For how long its reports of progress put the hedge off.
     pub(super) progress_limit: ProgressLimit,
     pub(super) opened_at: Instant,
-    /// Whether the last frame was a report of prefill.
-    pub(super) is_prefilling: bool,
+    /// When the prefill began, if the last frame reported one. New weights can cause one in the middle of a stream.
+    pub(super) prefilling_since: Option<Instant>,
     send: Option<Box<dyn FrameSend>>,
     events: BoxStream<'static, AttemptEvent>,
     pub(super) stream: OpenStream,
@@ -74,7 +74,7 @@ impl Attempt {
             hedge_at: now + stats.silence_max(server, true),
             progress_limit,
             opened_at: now,
-            is_prefilling: false,
+            prefilling_since: None,
             send: None,
             events: events(transport, server, first),
             stream: stats.count_stream(server),

@@ -189,6 +189,7 @@ impl Generation {
     fn open_attempt(&mut self, target: Target) {
         let core = &self.inner.core;
         core.rollouts().allow_images(self.request.images.iter().map(|span| span.image), target.server);
+        self.stats.note_attempt(target.server);
         let sampled = u32::try_from(self.output.len()).unwrap_or(u32::MAX);
         let continued = Generate {
             prompt: self.output.context(&self.request, self.output.len()),

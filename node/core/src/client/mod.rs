@@ -18,6 +18,7 @@ mod leases;
 mod long_tasks;
 mod pace;
 mod pending;
+mod prefill;
 mod progress;
 mod routing;
 mod scoring;

@@ -3,6 +3,7 @@
 //! These are pure functions of [snapshots](ServerSnapshot) of the servers: they take no lock and read no clock.
 //! [`super::server_stats`] makes the snapshots from this node's own measurements.
 
+use super::prefill::PrefillTime;
 use super::speed::Speed;
 use starling_protocol::{NodeId, PolicyVersion};
 use std::time::Duration;
@@ -21,6 +22,8 @@ const PROBE_STREAMS: u32 = 2;
 /// A completion leaves a server that trains only for one that would have sampled so many tokens since the training
 /// began. Fewer tokens are not worth two prefills and the check of the whole timeline.
 const WORTHWHILE_TOKENS: u32 = 256;
+/// A server whose device also trains counts as so many times slower, since its completions delay the step for everybody.
+const SHARED_DEVICE_FACTOR: f64 = 8.0;
 
 /// What a client knows of one server at one moment.
 #[derive(Clone, Copy, Debug)]
@@ -34,13 +37,14 @@ pub(super) struct ServerSnapshot {
     pub(super) is_loading: bool,
     /// For how long the server has been reporting that it trains.
     pub(super) training_for: Option<Duration>,
-    /// Whether it is a volunteer that has given all the tokens that it may give in this step.
+    /// Whether the server has just said that its device trains too.
+    pub(super) shares_device: bool,
+    /// Whether it is an untrusted server that has all the work that it may get for now.
     pub(super) is_out_of_credit: bool,
     pub(super) speed: Speed,
     /// The seconds of a token before the server last trained or loaded weights, after which `speed` began anew.
     pub(super) former_token_s: Option<f64>,
-    /// The time until a first token, for each token of a prompt that is new to the server.
-    pub(super) prefill_per_token: Option<Duration>,
+    pub(super) prefill: PrefillTime,
     /// The usual seconds until a stream has its first frame.
     pub(super) first_frame_s: f64,
 }
@@ -95,7 +99,7 @@ impl ServerSnapshot {
     }
 
     fn needs_measuring(&self) -> bool {
-        self.speed.is_unknown() && self.training_for.is_none()
+        self.speed.is_unknown() && self.training_for.is_none() && !self.shares_device
     }
 
     /// If the server trains, the seconds per token at which another server is as good as this one.
@@ -107,16 +111,13 @@ impl ServerSnapshot {
 
     /// The seconds that a token is expected to take if the server gets one more stream; `None` if it is not measured.
     fn expected_token_s(&self, demand: Demand) -> Option<f64> {
-        self.token_s_while_training(demand).or(self.speed.per_token(self.speed.open + 1))
-    }
-
-    fn prefill_time(&self, context_len: usize) -> Option<Duration> {
-        Some(self.prefill_per_token?.mul_f64(context_len as f64))
+        let factor = if self.shares_device { SHARED_DEVICE_FACTOR } else { 1.0 };
+        self.token_s_while_training(demand).or_else(|| Some(factor * self.speed.per_token(self.speed.open + 1)?))
     }
 
     /// The seconds that a completion must save to be worth prefilling `context_len` tokens here.
     fn move_cost_s(&self, context_len: usize) -> f64 {
-        NOISE_S + self.prefill_time(context_len).unwrap_or_default().as_secs_f64()
+        NOISE_S + self.prefill.of(context_len).unwrap_or_default().as_secs_f64()
     }
 }
 
@@ -148,6 +149,19 @@ fn is_worth_leaving_cache(cached: &ServerSnapshot, other: &ServerSnapshot, deman
     cached_token_s > CACHE_AFFINITY * other_token_s && saved_s >= other.move_cost_s(demand.context_len)
 }
 
+/// The server that should take a new completion in place of the `present` one, whose device trains; `None` if none is
+/// better. `has_prefix` says whether the present server has the episode's prefix in its KV cache.
+pub(super) fn redirection(
+    present: ServerSnapshot,
+    has_prefix: bool,
+    candidates: &[ServerSnapshot],
+    demand: Demand,
+) -> Option<NodeId> {
+    let free = candidates.iter().filter(|server| server.can_take_over(demand) && !server.shares_device);
+    let servers: Vec<_> = free.copied().chain([present]).collect();
+    choose(&servers, demand, has_prefix.then_some(present.server)).filter(|server| *server != present.server)
+}
+
 /// The server to which a running completion should move; `None` if it should stay.
 pub(super) fn destination(running: RunningCompletion, candidates: &[ServerSnapshot], demand: Demand) -> Option<NodeId> {
     let present = running.server;
@@ -160,7 +174,7 @@ pub(super) fn destination(running: RunningCompletion, candidates: &[ServerSnapsh
     let context_len = if running.prefilling_for.is_some() { 0 } else { demand.context_len };
     let would_prefill_sooner = |server: &ServerSnapshot| {
         let Some(prefilling_for) = running.prefilling_for else { return true };
-        server.prefill_time(demand.context_len).is_some_and(|time| PREFILL_GAIN * time < prefilling_for)
+        server.prefill.of(demand.context_len).is_some_and(|time| PREFILL_GAIN * time < prefilling_for)
     };
     let eligible = candidates.iter().filter(|server| server.can_take_over(demand) && would_prefill_sooner(server));
     let saved_s = |token_s: f64| (present_token_s - token_s) * running.remaining_tokens as f64;
@@ -208,7 +222,8 @@ mod tests {
             is_out_of_credit: false,
             speed: Speed::default(),
             former_token_s: None,
-            prefill_per_token: Some(Duration::from_millis(1)),
+            prefill: PrefillTime::of_tokens_per_s(1000.0),
+            shares_device: false,
             first_frame_s: 0.0,
         }
     }
@@ -265,6 +280,15 @@ mod tests {
             destination(running, &[measured(0, 100)], demand).is_some()
         };
         assert_eq!([39, 41].map(moves), [false, true]);
+    }
+
+    #[test]
+    fn a_new_completion_leaves_a_device_that_trains_unless_the_others_train_too_or_are_far_slower() {
+        let training = |server| ServerSnapshot { shares_device: true, ..server };
+        let leaves = |other| redirection(training(measured(0, 100)), false, &[other], DEMAND).is_some();
+        assert_eq!([measured(1, 50), training(measured(1, 200)), measured(1, 10)].map(leaves), [true, false, false]);
+        let long = Demand { context_len: 32_000, max_tokens: 100, ..DEMAND };
+        assert_eq!(redirection(training(measured(0, 100)), true, &[measured(1, 100)], long), None);
     }
 
     #[test]

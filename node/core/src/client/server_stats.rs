@@ -1,6 +1,7 @@
 //! What this node has measured of a model's servers on its own streams. [`super::routing`] decides by it.
 
 use super::pace::Pace;
+use super::prefill::PrefillTime;
 use super::routing::ServerSnapshot;
 use super::speed::Speed;
 use parking_lot::Mutex;
@@ -15,6 +16,17 @@ use tokio::time::Instant;
 const VERY_SLOW_FACTOR: f64 = 10.0;
 /// A server's report that it trains or loads weights is believed for this long.
 const HOLD_VALID_FOR: Duration = Duration::from_secs(5);
+/// The same for a report that its device also trains. Asking again costs only a round trip.
+const SHARED_DEVICE_VALID_FOR: Duration = Duration::from_secs(1);
+/// Each open stream takes so many tokens of a volunteer's credit in advance, or a burst of requests would exceed it.
+const RESERVED_TOKENS: u32 = 128;
+/// The largest share of the recent completions that one unchecked, untrusted server gets. A liar computes nothing, so
+/// speed alone would give it all of them.
+const LIMITED_SHARE: f64 = 0.75;
+/// That share is taken over about so many completions.
+const SHARE_WINDOW: f64 = 32.0;
+/// Servers come and go, so the measurements of one that was not used for this long are dropped (I11).
+const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
 
 /// A server's report that it holds a completion back.
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +47,7 @@ struct TokensInStep {
 struct Measurements {
     pace: Pace,
     speed: Speed,
-    prefill_per_token: Option<Duration>,
+    prefill: PrefillTime,
     former_token_s: Option<f64>,
     last_hold: Option<Hold>,
     /// The time of its first report of training since its last token.
@@ -43,6 +55,11 @@ struct Measurements {
     /// The version of its newest tokens, which its record shows only later.
     version: PolicyVersion,
     tokens_in_step: TokensInStep,
+    /// When it last said that its device also trains, and the model's version then. The next version ends that training.
+    shared_device: Option<(Instant, PolicyVersion)>,
+    /// Its share of this node's recent attempts.
+    share: f64,
+    updated_at: Option<Instant>,
 }
 
 /// What is known of a server apart from this node's measurements.
@@ -55,6 +72,24 @@ pub(super) struct Candidate {
     pub(super) version: PolicyVersion,
     /// See [`starling_protocol::volunteers::Volunteers::credit`].
     pub(super) credit: Option<u64>,
+    /// Of the completion that is being routed.
+    pub(super) max_tokens: u32,
+    /// See [`LIMITED_SHARE`].
+    pub(super) has_limited_share: bool,
+}
+
+impl Candidate {
+    /// A server against which nothing counts.
+    pub(super) fn new(server: NodeId) -> Self {
+        Self {
+            server,
+            failures: 0,
+            version: PolicyVersion::default(),
+            credit: None,
+            max_tokens: 0,
+            has_limited_share: false,
+        }
+    }
 }
 
 /// The measurements of all servers of one model, which all completions of that model share.
@@ -69,7 +104,25 @@ impl ServerStats {
     }
 
     fn update(&self, server: NodeId, change: impl FnOnce(&mut Measurements)) {
-        change(self.0.lock().entry(server).or_default());
+        let mut all = self.0.lock();
+        let now = Instant::now();
+        if !all.contains_key(&server) {
+            all.retain(|_, it| it.speed.open > 0 || it.updated_at.is_some_and(|at| now - at < FORGOTTEN_AFTER));
+        }
+        let measured = all.entry(server).or_default();
+        measured.updated_at = Some(now);
+        change(measured);
+    }
+
+    /// Notes that a completion begins or goes on at `server`.
+    pub(super) fn note_attempt(&self, server: NodeId) {
+        self.0.lock().values_mut().for_each(|measured| measured.share *= 1.0 - 1.0 / SHARE_WINDOW);
+        self.update(server, |measured| measured.share += 1.0 / SHARE_WINDOW);
+    }
+
+    /// Notes a report of [`Delay::SharedDevice`], which came while the model is at `model_version`.
+    pub(super) fn note_shared_device(&self, server: NodeId, model_version: PolicyVersion) {
+        self.update(server, |measured| measured.shared_device = Some((Instant::now(), model_version)));
     }
 
     /// The state of a server now, while the model is at `model_version`.
@@ -78,17 +131,22 @@ impl ServerStats {
         let measured = self.get(candidate.server, now);
         let hold = measured.last_hold.filter(|hold| now - hold.reported_at < HOLD_VALID_FOR);
         let tokens = measured.tokens_in_step;
+        let received = if tokens.model_version == model_version { tokens.count } else { 0 };
+        let reserved = u64::from(measured.speed.open) * u64::from(candidate.max_tokens.min(RESERVED_TOKENS));
         ServerSnapshot {
             server: candidate.server,
             failures: candidate.failures,
             version_steps: candidate.version.steps().max(measured.version.steps()),
             is_loading: hold.is_some_and(|hold| hold.reason == Delay::Loading),
             training_for: hold.and(measured.training_since).map(|since| now - since),
-            is_out_of_credit: tokens.model_version == model_version
-                && candidate.credit.is_some_and(|credit| tokens.count >= credit),
+            is_out_of_credit: candidate.credit.is_some_and(|credit| received + reserved >= credit)
+                || (candidate.has_limited_share && measured.share >= LIMITED_SHARE),
             speed: measured.speed,
             former_token_s: measured.former_token_s,
-            prefill_per_token: measured.prefill_per_token,
+            prefill: measured.prefill,
+            shares_device: measured
+                .shared_device
+                .is_some_and(|(at, version)| version == model_version && now - at < SHARED_DEVICE_VALID_FOR),
             first_frame_s: measured.pace.first_frame_s(),
         }
     }
@@ -149,11 +207,7 @@ impl ServerStats {
 
     /// Notes the time until the first token of a prompt with so many `tokens` that was new to the server.
     pub(super) fn note_prefill(&self, server: NodeId, took: Duration, tokens: usize) {
-        let per_token = took.div_f64(tokens.max(1) as f64);
-        self.update(server, |measured| {
-            let smoothed = measured.prefill_per_token.map_or(per_token, |mean| (3 * mean + per_token) / 4);
-            measured.prefill_per_token = Some(smoothed);
-        });
+        self.update(server, |measured| measured.prefill.note(took, tokens));
     }
 
     /// Notes how long the server was silent before a frame, which `is_first` of its stream or not.
@@ -226,7 +280,7 @@ mod tests {
     const FIRST: PolicyVersion = PolicyVersion(0);
 
     fn candidate(number: u8) -> Candidate {
-        Candidate { server: NodeId([number; 32]), failures: 0, version: FIRST, credit: Some(100) }
+        Candidate { credit: Some(100), max_tokens: 50, ..Candidate::new(NodeId([number; 32])) }
     }
 
     /// Servers 0, 1 and 2, which have sent 150, 80 and 10 tokens in a second.
@@ -251,6 +305,26 @@ mod tests {
         let stats = measured().await;
         assert_eq!([0, 1].map(|number| stats.snapshot(candidate(number), FIRST).is_out_of_credit), [true, false]);
         assert!(!stats.snapshot(candidate(0), PolicyVersion(1)).is_out_of_credit);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn open_streams_use_credit_before_their_tokens_come() {
+        let stats = ServerStats::default();
+        let streams = [0, 0].map(|number| stats.count_stream(candidate(number).server));
+        assert!(stats.snapshot(candidate(0), FIRST).is_out_of_credit);
+        drop(streams);
+        assert!(!stats.snapshot(candidate(0), FIRST).is_out_of_credit);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn servers_that_have_left_are_forgotten() {
+        let stats = ServerStats::default();
+        let _running = stats.count_stream(candidate(0).server);
+        for number in 1..=200 {
+            drop(stats.count_stream(candidate(number).server));
+            tokio::time::sleep(FORGOTTEN_AFTER / 10).await;
+        }
+        assert_eq!(stats.0.lock().len(), 11);
     }
 
     #[tokio::test(start_paused = true)]

@@ -16,6 +16,8 @@ pub(super) struct PermittedServers {
     /// The volunteer on trial whose turn it is. It is asked first.
     pub(super) on_trial: Option<NodeId>,
     pub(super) others: Vec<NodeId>,
+    /// The untrusted servers among `others` whose tokens nobody checks, unless there is no invited server beside them.
+    pub(super) with_limited_share: Vec<NodeId>,
     /// The job's list, if it checks its untrusted servers.
     pub(super) volunteers: Option<Volunteers>,
 }
@@ -53,8 +55,9 @@ impl Inner {
             return PermittedServers { others, ..PermittedServers::default() };
         };
         if announced.trusts_strangers {
+            let with_limited_share = if others.is_empty() { Vec::new() } else { untrusted.clone() };
             others.append(&mut untrusted);
-            return PermittedServers { others, ..PermittedServers::default() };
+            return PermittedServers { others, with_limited_share, ..PermittedServers::default() };
         }
         let Some(list) = announced.volunteers else {
             return PermittedServers { others, ..PermittedServers::default() };
@@ -64,7 +67,7 @@ impl Inner {
             others.extend(untrusted.iter().filter(|server| list.on_trial.contains(server)));
         }
         let on_trial = list.trial_for(lease.assignment.seed).filter(|server| untrusted.contains(server));
-        PermittedServers { on_trial, others, volunteers: Some(list) }
+        PermittedServers { on_trial, others, volunteers: Some(list), with_limited_share: Vec::new() }
     }
 
     /// Whether an invited server is starting its engine for `model` again.

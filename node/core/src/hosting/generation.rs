@@ -48,6 +48,9 @@ impl Hosting {
             },
             false => None,
         };
+        if req.priority > 0 && req.can_move && self.competes_with_trainer(&req.model) {
+            let _caller_is_gone = send.send(encode(&GenerateFrame::Progress(Delay::SharedDevice)).into()).await;
+        }
         let mut images = Vec::new();
         if !req.images.is_empty() {
             let Some(fetched) = reporting(fetch_images(services, from, &req), Delay::Queued, &req, (send, recv)).await

@@ -6,7 +6,6 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use starling_compute::{CheckedTokens, Sample, StepReport};
-use starling_protocol::PolicyVersion;
 use starling_protocol::algorithm::{AlgorithmSpec, Objective};
 use starling_protocol::control::StepMetrics;
 use starling_protocol::credit::Credit;
@@ -19,6 +18,7 @@ use starling_protocol::rollout::{Rollout, Turn};
 use starling_protocol::sampling::is_tempered;
 use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, StepEngines, most_frequent};
 use starling_protocol::timeline::fork_causes;
+use starling_protocol::{NodeId, PolicyVersion};
 
 use super::volunteers::Unproven;
 
@@ -32,6 +32,33 @@ pub(super) fn samples_of(batch: &TrainingBatch, algorithm: &AlgorithmSpec, volun
         samples_of_rollout(&accepted.rollout, credit, only_better, (episode, batch.version.steps()), volunteers)
     };
     (0..).zip(scored(batch)).flat_map(of_episode).collect()
+}
+
+/// Timelines that need no gradient, but whose check shortens a volunteer's trial. Without them a trial would last for
+/// dozens of steps in a job whose groups mostly have equal rewards. `tokens_left` is what each trial still lacks.
+pub(super) fn samples_for_trials(batch: &TrainingBatch, mut tokens_left: BTreeMap<NodeId, u64>) -> Vec<Sample> {
+    let mut samples = Vec::new();
+    let without_gradient = batch.groups.iter().filter(|group| group.advantages.is_none());
+    for AcceptedRollout { rollout, .. } in without_gradient.flat_map(|group| &group.rollouts) {
+        tokens_left.retain(|_, left| *left > 0);
+        // Only the images of groups that train are fetched.
+        if tokens_left.is_empty() || !rollout.timelines.images().is_empty() {
+            continue;
+        }
+        let on_trial = tokens_left.keys().copied().collect();
+        for mut sample in
+            samples_of_rollout(rollout, &Credit::Episode(0.0), false, (0, batch.version.steps()), &on_trial)
+        {
+            sample.checked.retain(|part| !part.is_vouched);
+            for part in &sample.checked {
+                tokens_left.entry(part.server).and_modify(|left| *left = left.saturating_sub(part.tokens.len() as u64));
+            }
+            if !sample.checked.is_empty() {
+                samples.push(Sample { episode: None, is_check_only: true, ..sample });
+            }
+        }
+    }
+    samples
 }
 
 /// The samples of the episode with this number, for a trainer that has made `version` steps.
@@ -87,6 +114,7 @@ pub(super) fn samples_of_rollout(
             token_advantages: token_advantages.into_iter().take(len).collect(),
             episode: Some(episode),
             checked,
+            is_check_only: false,
             images: spans_before(&t.images, len).to_vec(),
             constrained,
             masks: Vec::new(),

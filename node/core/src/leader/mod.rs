@@ -25,6 +25,7 @@ mod optimizer_state;
 mod partners;
 mod placing;
 mod publish;
+mod settled;
 mod sharing;
 mod source;
 mod tasks;
@@ -103,6 +104,7 @@ impl std::fmt::Debug for LeaderContext {
     }
 }
 
+#[derive(Debug)]
 pub(crate) struct OpenJob {
     pub(crate) term: Term,
     pub(crate) ledger: Ledger,
@@ -111,6 +113,8 @@ pub(crate) struct OpenJob {
     /// Models that take part in the job's episodes, would learn from them and have no job that does.
     pub(crate) jobless_partners: BTreeSet<ModelName>,
     pub(crate) last_step: StepShares,
+    pub(crate) single_replica: bool,
+    settled: settled::SettledRollouts,
 }
 
 /// The leader of one model on this node: claims arrive here, and terms run on it.
@@ -219,14 +223,14 @@ impl Leader {
         let not_measured = match measured.clone().try_read_owned() {
             Ok(guard) => guard,
             Err(_is_written) => {
-                self.doing("waiting for the device: how fast it trains is measured, which takes all of its memory");
+                self.doing("waiting for the device: a benchmark of its training speed is using all its memory");
                 measured.read_owned().await
             }
         };
         let sole = match self.trainer.clone().try_lock_owned() {
             Ok(guard) => guard,
             Err(_is_held) => {
-                self.doing("waiting for the device: the former trainer ends");
+                self.doing("waiting for the device: the previous trainer is shutting down");
                 self.trainer.clone().lock_owned().await
             }
         };
@@ -264,7 +268,17 @@ impl Leader {
 
     pub(crate) fn ledger_status(&self) -> Option<LedgerStatus> {
         let open = self.open.lock();
-        open.as_ref().map(|open| LedgerStatus { last_step: open.last_step.clone(), ..LedgerStatus::from(&open.ledger) })
+        open.as_ref().map(|open| LedgerStatus {
+            last_step: open.last_step.clone(),
+            single_replica: open.single_replica,
+            ..LedgerStatus::from(&open.ledger)
+        })
+    }
+
+    /// All that this leader remembers of the running job and its volunteers, as `Debug` prints it.
+    #[must_use]
+    pub fn dump_state(&self) -> Option<String> {
+        self.open.lock().as_ref().map(|open| format!("{open:?}, {:?}", self.pool.lock()))
     }
 
     /// Whether no client has asked for episodes for a while.
@@ -280,16 +294,18 @@ impl Leader {
         let is_quiet = self.is_unclaimed();
         let evaluates = || self.with_ledger(|l| l.evaluation_progress().is_some()) == Some(true);
         if is_quiet && job.strangers == Strangers::Trusted && evaluates() {
-            return "; no invited client asks for episodes, and strangers evaluate nothing".into();
+            return "; no invited client asks for episodes, and untrusted clients cannot run evaluations".into();
         }
         if !job.has_callers_tasks() {
             return if is_quiet { "; no client asks for episodes".into() } else { partners::describe_jobless(self) };
         }
         match (partners::leads(self), is_quiet) {
             (Some(other), false) => format!("; its episodes come from the job of {other}"),
-            (Some(other), true) => format!("; its episodes come from the job of {other}, which begins none now"),
+            (Some(other), true) => {
+                format!("; its episodes come from the job of {other}, which is not starting any at the moment")
+            }
             (None, false) => String::new(),
-            (None, true) => "; no caller brings a task".into(),
+            (None, true) => "; no caller is starting episodes".into(),
         }
     }
 

@@ -47,7 +47,9 @@ pub(super) async fn watch(leader: &Leader, job: JobState) {
 /// Partners without a job of their own, if there are any: no episode begins before they have one.
 pub(super) fn describe_jobless(leader: &Leader) -> String {
     let open = leader.open.lock();
-    let of = |model: &ModelName| format!("; no episode begins before a job of {model} runs, which learns from them");
+    let of = |model: &ModelName| {
+        format!("; episodes cannot begin until {model}, which is also trained on them, has a running job")
+    };
     open.as_ref().map(|open| open.jobless_partners.iter().map(of).collect()).unwrap_or_default()
 }
 

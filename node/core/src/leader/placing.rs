@@ -7,6 +7,7 @@ use crate::services::Services;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use starling_protocol::manifest::{DeltaManifest, Manifest};
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::{ModelName, NodeId};
 use std::pin::pin;
 use std::time::Duration;
@@ -38,7 +39,8 @@ pub(super) async fn place_on_second(
     let key = manifests.first().ok_or(TermError::NothingToPlace)?.hash;
     while goes_on() {
         let mut order = match services.second_holders(model, key, &manifests) {
-            Ok(order) if order.is_empty() => return Ok(vec![local]),
+            Ok(order) if order.is_empty() || planted::has(Bug::SkipSecondReplica) => return Ok(vec![local]),
+            Ok(order) if planted::has(Bug::NameEmptyReplica) => return Ok(vec![local, order[0]]),
             // A short outage must not cost the step.
             Err(_) if services.groups.leadership(model).is_some_and(|view| view.get().wait.is_none()) => Vec::new(),
             order => order?,

@@ -4,7 +4,7 @@ use super::Leader;
 use super::errors::TermError;
 use crate::runtime::blocking;
 use starling_protocol::control::{JobState, ModelState};
-use starling_protocol::ledger::{Ledger, TrainingBatch};
+use starling_protocol::ledger::{Bottleneck, Ledger, TrainingBatch};
 use starling_protocol::rollout::{Receipt, Rollout};
 use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::volunteers::{Contribution, ExcludedCalls, Fault, TokenCheck, VolunteerStatus, Volunteers};
@@ -41,7 +41,7 @@ pub(super) fn contributions(
     for (server, len) in rollouts(batch).flat_map(signed_parts).filter(|(server, _)| volunteers.contains(server)) {
         all.entry(server).or_default().given += len as u64;
     }
-    for check in checks.iter().filter(|check| !check.is_vouched) {
+    for check in checks.iter().filter(|check| !check.is_vouched && (check.is_refused || !check.is_check_only)) {
         let tokens = all.entry(check.server).or_default();
         *(if check.is_refused { &mut tokens.refused } else { &mut tokens.trained }) += check.margins.len() as u64;
     }
@@ -58,6 +58,13 @@ impl Leader {
         let checked = rollouts(batch).filter(|_| strangers == Strangers::Checked);
         let servers: Unproven = checked.flat_map(receipts).map(|(receipt, ..)| receipt.server()).collect();
         servers.into_iter().filter(|server| self.is_volunteer(*server)).collect()
+    }
+
+    /// The tokens that each of these `volunteers` must still pass to end its trial.
+    pub(super) fn trial_tokens_left(&self, volunteers: &Unproven) -> BTreeMap<NodeId, u64> {
+        let pool = self.pool.lock();
+        let in_batch = pool.statuses().filter(|it| it.suspension.is_none() && volunteers.contains(&it.node));
+        in_batch.map(|it| (it.node, it.trial_tokens_left)).collect()
     }
 
     pub(super) fn names_of(&self, volunteers: &Unproven) -> BTreeMap<NodeId, String> {
@@ -101,7 +108,10 @@ impl Leader {
         let services = &self.context.services;
         let mut serving = services.models.servers_of(&self.model);
         serving.retain(|node| services.groups.level_for(&self.model, *node) == Level::Stranger);
-        self.pool.lock().update(self.now(), &serving.into_iter().collect());
+        let bottleneck = self.with_ledger(|ledger| ledger.bottleneck()).flatten();
+        let mut pool = self.pool.lock();
+        pool.set_needs_servers(bottleneck != Some(Bottleneck::Training));
+        pool.update(self.now(), &serving.into_iter().collect());
     }
 
     pub(super) fn note_checks(&self, checks: &[TokenCheck]) {

@@ -27,10 +27,10 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
             )
         }
         (None, None) => format!(
-            "collecting for version {}: {} of {}, {} accepted, {}",
+            "collecting for version {}: {} of {} complete, {} finished, {}",
             ledger.next_version(),
-            ledger.whole_groups().min(ledger.job().spec.groups_per_step.into()),
-            count(ledger.job().spec.groups_per_step, "whole group"),
+            ledger.groups_of_next_step(),
+            count(ledger.job().spec.groups_per_step, "group"),
             count(ledger.accepted(), "episode"),
             running(ledger)
         ),
@@ -51,7 +51,7 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
         }
     }
     if let given_up @ 1.. = ledger.counts().given_up {
-        message += &format!("; {} given up as too late", count(given_up, "episode"));
+        message += &format!("; {} abandoned for taking too long", count(given_up, "episode"));
     }
     if trains.is_none() {
         message += &parked(ledger, failures.is_none() && share.is_none() && quotes == Quotes::Shown);
@@ -64,7 +64,7 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
 fn running(ledger: &Ledger) -> String {
     match ledger.leased_ahead() {
         0 => format!("{} running", ledger.running()),
-        ahead => format!("{} running, {ahead} leased ahead", ledger.running().saturating_sub(ahead)),
+        ahead => format!("{} running, {ahead} queued on clients", ledger.running().saturating_sub(ahead)),
     }
 }
 
@@ -119,7 +119,7 @@ fn by_name<T>(values: &BTreeMap<String, T>, say: impl Fn(&T) -> String) -> Strin
 }
 
 fn in_a_row(Failures { count, newest }: &Failures, is_first: bool, quotes: Quotes) -> String {
-    let since = if is_first { "and none was accepted yet" } else { "since the last one that was accepted" };
+    let since = if is_first { "and none has succeeded yet" } else { "since the last successful one" };
     let the_newest = if *count == 1 { "" } else { "the newest " };
     format!(
         "{} failed {since}, {the_newest}{}",
@@ -138,7 +138,9 @@ fn why(failed: &FailedEpisode, quotes: Quotes) -> String {
 
 /// Partners that only answer since their own jobs are done, if there are any.
 fn answering(ledger: &Ledger) -> String {
-    let of = |model: &ModelName| format!("; {model} only answers, as its own job is done");
+    let of = |model: &ModelName| {
+        format!("; {model} still serves completions but is no longer trained, because its job has ended")
+    };
     ledger.finished_partners().iter().map(of).collect()
 }
 
@@ -148,7 +150,11 @@ fn parked(ledger: &Ledger, with_cause: bool) -> String {
     let (parked, failures) = (count(ledger.counts().parked, "task"), count(newest.failures, "failure"));
     let cause = if with_cause { format!(": {}", gist(&newest.cause)) } else { String::new() };
     let sets: Vec<&str> = ledger.suspended_sets().collect();
-    let held_back = if sets.is_empty() { String::new() } else { format!("; held back for it: {}", sets.join(", ")) };
+    let held_back = if sets.is_empty() {
+        String::new()
+    } else {
+        format!("; task sets paused because of these failures: {}", sets.join(", "))
+    };
     format!("; {parked} parked, the last one {}/{} after {failures}{cause}{held_back}", newest.set, newest.task)
 }
 
@@ -170,11 +176,11 @@ mod tests {
         let reported = |count| in_a_row(&Failures { count, newest: newest.clone() }, false, Quotes::Shown);
         assert_eq!(
             reported(144),
-            "144 episodes failed since the last one that was accepted, the newest on client 55555555: \
+            "144 episodes failed since the last successful one, the newest on client 55555555: \
              ModuleNotFoundError: No module named 'gymnasium'"
         );
         assert!(
-            reported(1).starts_with("1 episode failed since the last one that was accepted, on client 5"),
+            reported(1).starts_with("1 episode failed since the last successful one, on client 5"),
             "{}",
             reported(1)
         );

@@ -156,8 +156,8 @@ impl Rollouts {
         false
     }
 
-    /// Every unconsumed rollout of `job` that invited holders list. Returns as soon as at most `unheard_max` of them have
-    /// not answered, though never without any answer.
+    /// Every unconsumed rollout of `job` that invited holders list, apart from those that this node has marked as settled.
+    /// Returns as soon as at most `unheard_max` of the holders have not answered, though never without any answer.
     pub async fn list_unconsumed(&self, model: &ModelName, job: JobId, unheard_max: usize) -> Vec<RolloutAnnouncement> {
         let holders = self.invited.holders().into_iter().filter(|holder| self.invited.has_for(model, *holder));
         let mut lists: FuturesUnordered<_> = holders.map(|holder| self.list_of(holder, job)).collect();
@@ -173,7 +173,9 @@ impl Rollouts {
         }
         // A holder outside the model's group lists consumed rollouts too, and the state knows only the newest of those.
         let store = self.store.clone();
+        let model = model.clone();
         let unconsumed = move || {
+            holders_of.retain(|id, _| !matches!(starling_storage::settled::is_marked(&*store, &model, *id), Ok(true)));
             holders_of.retain(|id, _| !matches!(starling_storage::consumed::is_consumed(&*store, *id), Ok(Some(_))));
             holders_of.into_iter().map(|(id, holders)| RolloutAnnouncement { id, job, holders }).collect()
         };

@@ -27,7 +27,7 @@ async fn every_node_has_the_leaders_word_on_failures_or_a_reason_in_time() {
         let message = node.scope.run(node.core.status_at_leader(&model())).await.unwrap();
         let (failures, doing) = (message.ledger.and_then(|l| l.failures).unwrap(), message.activity.doing);
         assert_eq!((failures.count, &*failures.newest.cause), (1, "agent exited with exit code 7"));
-        assert!(doing.contains("1 episode failed and none was accepted yet, on client "), "{doing}");
+        assert!(doing.contains("1 episode failed and none has succeeded yet, on client "), "{doing}");
     }
     world.kill(leader);
     let follower = &world.nodes[SERVERS.iter().find(|server| **server != leader).unwrap()];

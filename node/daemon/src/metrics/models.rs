@@ -118,7 +118,8 @@ fn show_volunteers(page: &mut Part<'_>, node: &Node) {
             |model, it: &VolunteerStatus, more| [with(model, "volunteer", it.node.short()), vec![more]].concat();
         let tokens = all.iter().flat_map(|(model, it)| {
             let Contribution { given, trained, refused } = it.tokens;
-            let kinds = [("given", given), ("trained", trained), ("refused", refused)];
+            let kinds =
+                [("given", given), ("trained", trained), ("refused", refused), ("not_needed", it.tokens.not_needed())];
             kinds.map(|(kind, tokens)| (labelled(model, it, ("kind", kind.to_owned())), tokens))
         });
         page.counters(&format!("{name}_tokens"), &format!("Tokens of {who} in the running job"), tokens);

@@ -26,7 +26,9 @@ use starling_protocol::formula::LossFormula;
 use starling_protocol::job::JobSpec;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
+use starling_protocol::record::Role;
 use starling_protocol::roster::Strangers;
+use starling_protocol::wire::AGENTS_REVISION;
 use starling_protocol::{JobId, ModelName};
 use std::time::Duration;
 
@@ -77,6 +79,13 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         prepare(core, &mut stage.spec, stage.chooses_learning_rate, &mut warnings).await?;
     }
     prepare(core, &mut s.spec, s.chooses_learning_rate, &mut warnings).await?;
+    if let Some(staleness_max) = s.pool_staleness_max.filter(|it| *it > s.spec.staleness_max)
+        && has_upgraded_pool(core, &model)
+    {
+        s.spec.staleness_max = staleness_max;
+        s.spec.validate().map_err(AdminError::bad)?;
+        notes.push(format!("`staleness_max` defaults to {staleness_max}, because the model has several servers"));
+    }
     if let Some(teacher) = JobModel::teacher(&s) {
         teacher.create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
     }
@@ -98,6 +107,16 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         warnings.extend(capacity::warning(core, &model, &trainer).await);
     }
     Ok(SubmitReport { job, model, created, learning_rate, warnings, notes, warm_start })
+}
+
+/// Whether the model has several invited servers, and neither they nor its voters run a release with the former scheduler.
+fn has_upgraded_pool(core: &NodeCore, model: &ModelName) -> bool {
+    let mut servers =
+        core.membership().of_holders(|record| record.roles.contains(&Role::Server).then_some(record.node));
+    servers.retain(|server| core.invited().has_for(model, *server));
+    let voters = core.models().get(model).map(|announced| announced.voters).unwrap_or_default();
+    let is_upgraded = |node: &_| core.membership().of_record(*node, |it| it.revision >= AGENTS_REVISION) == Some(true);
+    servers.len() > 1 && servers.iter().chain(&voters).all(is_upgraded)
 }
 
 /// Makes the job's sets durable on two nodes, and fills in the settings that depend on its model.

@@ -58,7 +58,7 @@ fn taken_from_strangers(state: &ModelState) -> Option<String> {
     match job.spec.strangers {
         Strangers::Trusted => Some(format!("job {name} trains on work from untrusted nodes, which nobody checks")),
         Strangers::Unsaid => Some(format!(
-            "job {name} is from a release without untrusted nodes, and trains on work from all nodes: submit it again \
+            "job {name} was submitted under a release that trusted every node, and trains on work from all nodes: submit it again \
              to exclude untrusted ones"
         )),
         Strangers::Off | Strangers::Checked | Strangers::Newer => None,

@@ -224,7 +224,8 @@ fn quorums(core: &NodeCore) -> Vec<DetectedWait> {
     let lost = |known: &ModelAnnouncement| {
         let gone: Vec<String> = lost_quorum(core, known)?.iter().map(NodeId::short).collect();
         let (model, voters) = (&known.model, count(known.voters.len(), "voter"));
-        let message = format!("model {model} has {voters}, and no leader without {}", gone.join(", "));
+        let message =
+            format!("model {model} has {voters}, and cannot elect a leader while these are down: {}", gone.join(", "));
         Some(DetectedWait::new(Reason::NoLeader, model, message))
     };
     models.iter().filter_map(lost).collect()
@@ -267,7 +268,7 @@ fn agents(node: &Node) -> Vec<DetectedWait> {
 /// Episodes that ended a while ago and are not acknowledged.
 fn late_ends(stats: &RunnerStats) -> Option<DetectedWait> {
     stats.ending_since.filter(|since| since.elapsed() >= END_TOLD_AFTER)?;
-    let message = format!("the ends of {} are not accepted yet", count(stats.ending, "episode"));
+    let message = format!("waiting for enough nodes to store the results of {}", count(stats.ending, "episode"));
     Some(DetectedWait::new(Reason::NoHolder, "agents", message))
 }
 
@@ -334,7 +335,8 @@ fn holding(node: &Node) -> Vec<DetectedWait> {
         }
     };
     let trouble = maintenance.status().trouble;
-    found.extend(trouble.map(|t| DetectedWait::new(Reason::FewCopies, "", format!("keeping enough replicas: {t}"))));
+    found
+        .extend(trouble.map(|t| DetectedWait::new(Reason::FewCopies, "", format!("cannot keep enough replicas: {t}"))));
     found
 }
 
@@ -439,7 +441,10 @@ mod tests {
             late_ends(&RunnerStats { ending: 3, ending_since, ..RunnerStats::default() }).map(|found| found.text)
         };
         assert_eq!(after(Duration::ZERO), None);
-        assert_eq!(after(END_TOLD_AFTER).as_deref(), Some("the ends of 3 episodes are not accepted yet"));
+        assert_eq!(
+            after(END_TOLD_AFTER).as_deref(),
+            Some("waiting for enough nodes to store the results of 3 episodes")
+        );
     }
 
     #[test]

@@ -185,6 +185,33 @@ fn a_short_request_passes_a_long_prompt_and_those_that_wait_hear_why() {
 }
 
 #[test]
+fn waiting_requests_begin_in_the_order_of_their_priority() {
+    /// Holds the engine up at its token until the sender of its channel is dropped.
+    struct Blocking(mpsc::Receiver<()>);
+    impl TokenSink for Blocking {
+        fn token(&mut self, _: SampledToken) -> bool {
+            self.0.recv().is_err()
+        }
+        fn finish(self: Box<Self>, _: Result<FinishReason, EngineError>) {}
+    }
+    let e = engine(InferenceOptions { max_batch: 1, ..InferenceOptions::default() });
+    let request = |priority| GenerateRequest {
+        prompt: prompt(4, 0),
+        sampling: SamplingParams { priority, ..seeded(1, 1) },
+        constraint: None,
+    };
+    let (release, released) = mpsc::channel();
+    e.generate(request(0), Box::new(Blocking(released))).unwrap();
+    let (heard, all) = mpsc::channel();
+    for (name, priority) in [("later step", 8), ("next step", 7), ("evaluation", 0), ("next step again", 7)] {
+        e.generate(request(priority), Box::new(Watcher { name, heard: heard.clone(), waits: true })).unwrap();
+    }
+    drop((release, heard));
+    let order: Vec<_> = all.iter().filter(|(_, delay)| delay.is_none()).map(|(name, _)| name).collect();
+    assert_eq!(order, ["evaluation", "next step", "next step again", "later step"]);
+}
+
+#[test]
 fn an_answer_continued_by_another_engine_is_the_unbroken_one_bit_for_bit() {
     let sampling = SamplingParams { top_k: 30, top_p: 0.9, temperature: 0.8, top_logprobs: 3, ..seeded(7, 40) };
     let unbroken = wait(&start(&engine(InferenceOptions::default()), &prompt(37, 1), sampling.clone()));

@@ -161,3 +161,21 @@ fn a_failed_step_leaves_no_version_under_a_wrong_age() {
     trainer.stop_when(Arc::default());
     assert!(!trainer.step(&stale).unwrap().checks.iter().any(|check| check.is_conclusive));
 }
+
+#[test]
+fn samples_that_are_only_checked_show_a_liar_and_leave_the_gradient_as_it_is() {
+    let cpu = Device::Cpu.into();
+    let new_trainer = || trainer(&TrainerConfig::default(), &cpu);
+    let invited = sampled(&new_trainer().weights().unwrap(), &cpu, 0);
+    let check_only: Vec<_> =
+        claimed(&invited, Some(1)).into_iter().map(|sample| Sample { is_check_only: true, ..sample }).collect();
+    let expected = new_trainer().step(&invited).unwrap();
+    let got = new_trainer().step(&[invited, check_only.clone()].concat()).unwrap();
+    assert_eq!((got.grad_norm, got.trained_tokens), (expected.grad_norm, expected.trained_tokens));
+    let without_gradient = new_trainer().step(&check_only).unwrap();
+    assert!(!without_gradient.changed);
+    for report in [got, without_gradient] {
+        assert_eq!(refused(&report), [false, true, false, false]);
+        assert!(report.checks.iter().all(|check| check.is_check_only));
+    }
+}

@@ -129,6 +129,34 @@ fn random_parts_add_up_to_the_lone_gradient_for_every_preset_and_for_formulas() 
 }
 
 #[test]
+fn samples_that_are_only_checked_leave_the_denominator_of_a_shared_step() {
+    let (versions, batch) = versions_and_batch();
+    let algorithm = AlgorithmSpec::default();
+    let check_only: Vec<_> = batch[..4].iter().map(|it| Sample { is_check_only: true, ..it.clone() }).collect();
+    let expected = following(&algorithm, &versions).step(&batch[4..]).unwrap();
+    let lead = |planned, parts: &[&[Sample]]| {
+        let mut leader = following(&algorithm, &versions);
+        feed((BatchSize::of(planned), parts, vec![]), &mut PartReport::default(), |work| leader.lead(&check_only, work))
+    };
+    assert!((lead(&batch, &[&batch[4..]]).unwrap().grad_norm / expected.grad_norm - 1.0).abs() < 1e-4);
+    let empty = lead(&check_only, &[]).unwrap();
+    assert_eq!((empty.changed, empty.loss, empty.checks.len()), (false, 0.0, 4));
+}
+
+/// The comparison above would notice the usual mistake of data parallelism.
+#[test]
+fn a_part_that_divides_by_its_own_size_gives_another_gradient() {
+    let (versions, batch) = versions_and_batch();
+    let [mut lone, mut leader, mut contributor] = [(); 3].map(|()| following(&AlgorithmSpec::default(), &versions));
+    let (own, part) = batch.split_at(10);
+    let mut total = PartReport::default();
+    let sum =
+        feed((BatchSize::of(part), &[part], vec![]), &mut total, |work| contributor.contribute(work, WeightDtype::F32));
+    let got = feed((BatchSize::of(&batch), &[own], vec![sum.unwrap()]), &mut total, |work| leader.lead(&[], work));
+    assert!((got.unwrap().grad_norm / lone.step(&batch).unwrap().grad_norm - 1.0).abs() > 0.05);
+}
+
+#[test]
 fn a_contributor_without_the_version_that_drew_stale_tokens_takes_no_part_with_them() {
     let (versions, batch) = versions_and_batch();
     let options = TrainerConfig { former_versions: 0, ..options(AlgorithmSpec::default()) };

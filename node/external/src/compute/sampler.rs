@@ -3,7 +3,7 @@
 use super::external;
 use super::routing::Router;
 use super::turns::Sleeper;
-use crate::{ModelDir, Python, SamplerError, SamplerOptions, SamplerWeights, VllmSampler};
+use crate::{ModelDir, Python, SamplerError, SamplerMemory, SamplerOptions, SamplerWeights, VllmSampler};
 use parking_lot::Mutex;
 use starling_compute::{
     ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelWeights, PromptImages, ScoreRequest,
@@ -32,6 +32,7 @@ pub(super) struct Sampler {
     memory_bytes: u64,
     /// Whether its plan has left room for a trainer.
     pub(super) may_train: bool,
+    has_own_gpus: bool,
 }
 
 /// Calls `work` for all `items` at the same time: a start or a reload takes minutes.
@@ -97,12 +98,22 @@ impl Sampler {
         may_train: bool,
     ) -> Result<Self, ComputeError> {
         let python = replicas[0].python.clone();
+        let has_own_gpus = matches!(replicas[0].memory, SamplerMemory::Share(_));
         let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
         let replicas = start_fitting(replicas, &first, version).map_err(external)?;
         tracing::info!("vLLM serves contexts of up to {} tokens", replicas[0].context_len());
         let base = Mutex::new((weights.base.files_hash, base));
-        Ok(Self { replicas, router: Router::new(), python, files: files.clone(), base, memory_bytes, may_train })
+        Ok(Self {
+            replicas,
+            router: Router::new(),
+            python,
+            files: files.clone(),
+            base,
+            memory_bytes,
+            may_train,
+            has_own_gpus,
+        })
     }
 
     fn queues(&self) -> impl Iterator<Item = usize> {
@@ -142,6 +153,10 @@ impl Engine for Sampler {
             .try_for_each(|done| done.map_err(external))?;
         *served = (hash, next.base);
         Ok(())
+    }
+
+    fn shares_device_with_trainer(&self) -> bool {
+        !self.has_own_gpus
     }
 
     fn failure(&self) -> Option<String> {

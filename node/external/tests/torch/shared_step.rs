@@ -18,6 +18,18 @@ fn work_of(planned: BatchSize, work: [Work; 2]) -> SharedWork {
 
 #[test]
 fn either_trainer_adds_the_others_sum_to_the_lone_gradient_of_a_formula() {
+    share_a_step_in_both_roles(llama());
+}
+
+mod acceptance {
+    #[test]
+    #[ignore = "needs SmolLM2: `make acceptance` runs it"]
+    fn the_trainers_share_a_step_of_smollm2() {
+        super::share_a_step_in_both_roles(super::read_model(std::env::var("STARLING_TEST_SMOLLM2").unwrap().as_ref()));
+    }
+}
+
+fn share_a_step_in_both_roles((config_json, weights): (Vec<u8>, NamedFiles)) {
     let directory = tempfile::tempdir().unwrap();
     let Some(python) = crate::common::python(directory.path()) else { return };
     let sapo = Lines::from([
@@ -27,12 +39,16 @@ fn either_trainer_adds_the_others_sum_to_the_lone_gradient_of_a_formula() {
     let algorithm = AlgorithmSpec { objective: Objective::Formula(sapo.into()), ..AlgorithmSpec::default() };
     // Without momentum the first moment is the last gradient.
     let config = TrainerConfig { algorithm, betas: (0.0, 0.999), ..options(Some(all_linear()), WeightDtype::F32) };
-    let (config_json, weights) = llama();
-    let mut ours = builtin(&weights, &config);
+    let builtin = || {
+        let model = LlamaConfig::from_json(&config_json).unwrap();
+        let weights = Weights::from_files(&model, &weights).unwrap();
+        Trainer::new(model, &weights, TrainerConfig { activation_bytes: None, ..config.clone() }, Device::Cpu).unwrap()
+    };
+    let mut ours = builtin();
     let base = model_dir(&python, &config_json, &weights);
     let adapters = ours.published_adapters().unwrap().map(Into::into);
     let mut theirs = TorchTrainer::start(TorchStart { adapters, ..start(&python, &base, &config) }).unwrap();
-    let mut lone = builtin(&weights, &config);
+    let mut lone = builtin();
     assert!((0..2).all(|seed| lone.supervised_step(&batch(seed)).unwrap().changed));
 
     for torch_leads in [false, true] {

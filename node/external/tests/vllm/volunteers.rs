@@ -161,6 +161,29 @@ fn honest_completions_of_smollm2_pass_and_false_ones_are_refused() {
     );
 }
 
+/// The chance of a false refusal grows with the length of a timeline. SmolLM2's context is too short for one of 32,000
+/// sampled tokens, so the margins of 500 completions stand for it.
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn the_margins_of_32000_honest_tokens_in_a_row_pass() {
+    let Some(python) = starling_fixtures::engine_python() else { return };
+    let model = std::env::var("STARLING_TEST_SMOLLM2").unwrap();
+    let printed = std::process::Command::new(python).args(["-c", TOKENIZE, &model]).output().unwrap();
+    let (prompts, _): (Vec<Vec<u32>>, Vec<u32>) = serde_json::from_slice(&printed.stdout).unwrap();
+    let prompts: Vec<_> = prompts.into_iter().cycle().take(500).collect();
+    let Checkpoint { config, weights, .. } = Checkpoint::load(Path::new(&model), &Device::Cpu).unwrap();
+    let options = InferenceOptions { weight_format: WeightFormat::Q8_0, ..InferenceOptions::default() };
+    let engine = InferenceEngine::spawn(config.clone(), weights.clone(), 0, options, Device::Cpu).unwrap();
+    let sampling = SamplingParams { max_tokens: LEN, ..SamplingParams::default() };
+    let mut samples = claimed(complete(&|request, sink| engine.generate(request, sink), &prompts, 0, &sampling), 0);
+    samples.iter_mut().for_each(|sample| sample.is_check_only = true);
+    let report = Trainer::new(config, &weights, TrainerConfig::default(), Device::Cpu).unwrap().step(&samples).unwrap();
+    let margins: Vec<f32> = report.checks.into_iter().flat_map(|check| check.margins).collect();
+    eprintln!("the largest margin is {:.2} nats", margins.iter().copied().fold(0.0, f32::max));
+    assert_eq!(margins.len(), 32_000);
+    assert!(!starling_protocol::volunteers::is_refused(margins));
+}
+
 #[test]
 #[ignore = "a benchmark: `make acceptance` runs it"]
 fn the_time_of_a_draw() {

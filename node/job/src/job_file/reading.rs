@@ -106,6 +106,7 @@ impl JobFile {
     /// Names the file and line, or the field.
     pub async fn read_tasks(self, base: &Path, upload: Option<&mut Sink<'_>>) -> anyhow::Result<ReadJob> {
         let mut spec = self.without_tasks()?;
+        let pool_staleness_max = self.pool_staleness_max();
         let mut reader = SetReader { base, upload, has_steps: self.steps > 0, files: Vec::new(), counts: Vec::new() };
         let mut first_task = None;
         for t in match (&self.tasks, &self.transcripts) {
@@ -157,6 +158,7 @@ impl JobFile {
         let submission = Submission {
             only_existing: model.from == Some(ModelOrigin::Mesh),
             chooses_learning_rate: !has_rate && spec.steps > 0,
+            pool_staleness_max,
             model_parts: model_on_hub.named(&model),
             teacher_parts: teacher_on_hub.iter().zip(&teacher).flat_map(|(hub, source)| hub.named(source)).collect(),
             check_prompts: false,
@@ -171,13 +173,18 @@ impl JobFile {
         Ok(ReadJob { submission, task_sets, first_task, model_on_hub, teacher_on_hub })
     }
 
-    /// Volunteers get new weights late and sample slowly, so their jobs need more room. Former adapters cost the trainer
-    /// little memory, and the leader uses the room only as far as it pays, which it cannot do with callers' tasks.
-    fn default_staleness(&self) -> u32 {
-        let has_volunteers = matches!(self.strangers, StrangersChoice::Checked);
+    /// The default of `staleness_max` in a pool, if it is higher there: several servers need more episodes at once, and get
+    /// new weights late. Former adapters cost the trainer little memory, and the leader uses the room only while servers
+    /// are idle, which it cannot do with callers' tasks.
+    fn pool_staleness_max(&self) -> Option<u32> {
         let has_own_tasks = matches!(self.tasks, Some(TasksChoice::Sets(_)));
         let is_corrected = !self.algorithm.spec(self.sampling.max_tokens).ignores_sampler();
-        if has_volunteers && has_own_tasks && is_corrected && self.trainer.lora.is_some() { 4 } else { 1 }
+        (self.staleness_max.is_none() && has_own_tasks && is_corrected && self.trainer.lora.is_some()).then_some(4)
+    }
+
+    /// Only the node knows whether a job without volunteers has a pool.
+    fn default_staleness(&self) -> u32 {
+        self.pool_staleness_max().filter(|_| matches!(self.strangers, StrangersChoice::Checked)).unwrap_or(1)
     }
 
     fn without_tasks(&self) -> anyhow::Result<JobSpec> {

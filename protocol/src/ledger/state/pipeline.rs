@@ -1,9 +1,9 @@
 //! How many steps ahead of the trainer episodes run, and what limits the job.
 //!
-//! With a depth of `d`, a step takes at least `(T + L) / (d + 1)`, where `T` is the time of training and `L` that of the
-//! slowest group. Depth costs staleness, so the ledger takes the least that does not limit the job. Where generation is
-//! the limit, more depth only makes every episode slower. As in BBR's congestion control, `L` is therefore taken at the
-//! best speed seen, and the depth aims only a little beyond the present rate.
+//! More depth lets the servers work on later steps while the trainer waits for the last episodes of the next one. It
+//! also makes rollouts staler, and gains nothing if either the trainer or the servers are always busy. The depth
+//! therefore rises when the trainer has waited although the servers were partly idle in the last steps, and falls after
+//! several steps without that. The two are often idle in turn, and not at the same time.
 
 use super::groups::Groups;
 use crate::time::Timestamp;
@@ -12,13 +12,23 @@ use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Steps over which times are averaged, and over which the best speed is remembered.
+/// Steps over which times are averaged.
 const RECENT_STEPS: usize = 6;
-const KEPT_STEPS: usize = 100;
-/// The factor by which the depth allows steps to become quicker.
-const PROBE_GAIN: f64 = 1.4;
-/// Training is the limit while the trainer works for this share of the time.
+/// The trainer has waited if it was idle for more than this share of the time that it trained.
+const WAITING_SHARE_MAX: f64 = 0.1;
+/// The servers are partly idle if more than this share of their capacity is unused.
+const IDLE_SHARE_MAX: f64 = 0.05;
+/// The depth falls after so many steps for each of its levels. A job needs a high depth for its rare long episodes, and
+/// a few steps without one prove little.
+const BUSY_STEPS_PER_LEVEL: u32 = 6;
+/// A server with fewer completions counts as partly idle: a forward pass reads all weights however small its batch is.
+const FULL_BATCH: f64 = 32.0;
+/// Training becomes the limit when the trainer works for this share of the time.
 const BUSY_SHARE: f64 = 0.8;
+/// The time of the limit that is named counts so many times, so that two nearly equal limits do not alternate.
+const NAMED_WEIGHT: f64 = 1.15;
+/// Another limit is named once it has been the greatest after so many consecutive steps.
+const STEPS_TO_RENAME: u32 = 3;
 
 /// What keeps a job from being faster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -62,15 +72,23 @@ pub(crate) enum TrainerActivity {
     AwaitingLastEpisodes,
 }
 
-/// The seconds between two commits by their use, and the speed of the step's episodes.
+/// The seconds between two commits by their use.
 #[derive(Clone, Copy, Debug, Default)]
 struct StepTimes {
     training: f64,
     generation: f64,
     weights: f64,
     long_episodes: f64,
-    slowest_group: f64,
-    per_token: f64,
+    /// The time without a batch.
+    waiting: f64,
+    /// All the time, multiplied by the share of the servers' capacity that was unused meanwhile.
+    servers_idle: f64,
+}
+
+impl StepTimes {
+    fn total(&self) -> f64 {
+        self.training + self.generation + self.weights + self.long_episodes
+    }
 }
 
 /// The measured times of recent steps, and the depth that follows from them.
@@ -85,6 +103,15 @@ pub(crate) struct Pipeline {
     counted_until: Option<Timestamp>,
     /// Whether half of the servers or more lack the version that the newest group needs.
     do_servers_lag: bool,
+    /// The number of the model's servers.
+    servers: usize,
+    /// The share of their time that the last batch's episodes spent outside of completions, for example in tools.
+    tool_share: f64,
+    /// Consecutive steps at this depth that gave no reason to raise it.
+    busy_steps: u32,
+    bottleneck: Option<Bottleneck>,
+    /// Consecutive steps after which another limit was greater than `bottleneck`.
+    contrary_steps: u32,
 }
 
 impl Pipeline {
@@ -95,18 +122,13 @@ impl Pipeline {
 
     /// What has limited the last steps; `None` before the second step.
     pub(crate) fn bottleneck(&self) -> Option<Bottleneck> {
-        if self.steps.len() < 2 {
-            return None;
-        }
-        if self.mean(|step| step.training) >= BUSY_SHARE * self.mean_step_s() {
-            return Some(Bottleneck::Training);
-        }
-        let waits = [
-            (self.mean(|step| step.weights), Bottleneck::Weights),
-            (self.mean(|step| step.long_episodes), Bottleneck::LongEpisodes),
-            (self.mean(|step| step.generation), Bottleneck::Generation),
-        ];
-        waits.into_iter().max_by(|a, b| a.0.total_cmp(&b.0)).map(|(_, bottleneck)| bottleneck)
+        self.bottleneck
+    }
+
+    /// The estimated share of the servers' capacity that the last steps left unused.
+    pub(crate) fn servers_idle_share(&self) -> f64 {
+        let idle_s: f64 = self.steps.iter().map(|step| step.servers_idle).sum();
+        idle_s / self.steps.iter().map(StepTimes::total).sum::<f64>().max(1e-3)
     }
 
     /// Notes the versions that the model's servers have now, each as its number of steps.
@@ -114,6 +136,7 @@ impl Pipeline {
         let needed = groups.values().map(|group| group.oldest_version.steps()).max().unwrap_or(0);
         let lagging = versions.iter().filter(|version| **version < needed).count();
         self.do_servers_lag = 2 * lagging >= versions.len();
+        self.servers = versions.len();
     }
 
     /// Notes how much of the time that was counted as training went into storing and copying the new weights.
@@ -123,8 +146,8 @@ impl Pipeline {
         self.current.weights += took_s;
     }
 
-    /// Adds the time since the last call to `activity`.
-    pub(crate) fn count_time(&mut self, now: Timestamp, activity: TrainerActivity) {
+    /// Adds the time since the last call to `activity`. So many `episodes` were running meanwhile.
+    pub(crate) fn count_time(&mut self, now: Timestamp, activity: TrainerActivity, episodes: u64) {
         let passed_s = self.counted_until.replace(now).map_or(0.0, |last| now.since(last).as_secs_f64());
         match activity {
             TrainerActivity::Training => self.current.training += passed_s,
@@ -133,42 +156,87 @@ impl Pipeline {
             TrainerActivity::AwaitingEpisodes if self.do_servers_lag => self.current.weights += passed_s,
             TrainerActivity::AwaitingEpisodes => self.current.generation += passed_s,
         }
+        if matches!(activity, TrainerActivity::AwaitingEpisodes | TrainerActivity::AwaitingLastEpisodes) {
+            self.current.waiting += passed_s;
+        }
+        if activity != TrainerActivity::Evaluating {
+            let completions = episodes as f64 * (1.0 - self.tool_share);
+            let load = completions / (FULL_BATCH * self.servers.max(1) as f64);
+            self.current.servers_idle += passed_s * (1.0 - load).max(0.0);
+        }
     }
 
     /// Measures the batch of `groups`, whose step is being committed, and chooses the depth anew.
     pub(crate) fn end_step(&mut self, groups: &Groups, staleness_max: u32) {
-        let batch = groups.in_batch().map(|(_, group)| group);
-        let records = batch.clone().flat_map(|group| group.records());
-        let took_s: f64 = records.clone().map(|it| it.ended.since(it.started).as_secs_f64().max(1e-3)).sum();
-        let tokens: f64 = records.flat_map(|it| &it.turns).map(|turn| f64::from(turn.completion_len)).sum();
-        self.current.per_token = took_s.max(1e-3) / tokens.max(1.0);
-        self.current.slowest_group = batch.map(|group| group.took).max().unwrap_or_default().as_secs_f64();
-        self.steps.push_front(std::mem::take(&mut self.current));
-        self.steps.truncate(KEPT_STEPS);
-        // Falling by more than one would leave servers without new episodes for several steps.
-        self.depth = self.sufficient_depth(staleness_max).max(self.depth.saturating_sub(1));
+        let records = groups.in_batch().flat_map(|(_, group)| group.records());
+        let episodes_s: f64 = records.clone().map(|it| it.ended.since(it.started).as_secs_f64()).sum();
+        let completions_s: f64 = records.flat_map(|it| &it.turns).map(|turn| f64::from(turn.duration_ms) / 1e3).sum();
+        self.tool_share = (episodes_s - completions_s).max(0.0) / episodes_s.max(1e-3);
+        let step = std::mem::take(&mut self.current);
+        self.steps.push_front(step);
+        self.steps.truncate(RECENT_STEPS);
+        // The first step of a term waits for all its episodes, whatever the depth is.
+        if self.steps.len() > 1 {
+            self.choose_depth(&step, staleness_max);
+            self.name_bottleneck();
+        }
     }
 
-    /// The least depth that does not limit the job.
-    fn sufficient_depth(&self, staleness_max: u32) -> u32 {
-        let best_per_token = self.steps.iter().map(|step| step.per_token).fold(f64::INFINITY, f64::min);
-        let at_best_speed = self.recent().map(|step| step.slowest_group * best_per_token / step.per_token);
-        let slowest_group_s = at_best_speed.fold(0.0, f64::max);
-        let training_s = self.mean(|step| step.training);
-        let target_step_s = training_s.max(self.mean_step_s() / PROBE_GAIN);
-        let suffices = |depth: &u32| f64::from(depth + 1) * target_step_s >= training_s + slowest_group_s;
-        (1..staleness_max).find(suffices).unwrap_or(staleness_max)
+    fn choose_depth(&mut self, step: &StepTimes, staleness_max: u32) {
+        self.busy_steps += 1;
+        if step.waiting > WAITING_SHARE_MAX * step.training && self.servers_idle_share() > IDLE_SHARE_MAX {
+            self.depth = self.depth(staleness_max) + 1;
+            self.busy_steps = 0;
+        } else if self.busy_steps >= BUSY_STEPS_PER_LEVEL * self.depth(staleness_max) {
+            self.depth = self.depth(staleness_max).saturating_sub(1);
+            self.busy_steps = 0;
+        }
     }
 
-    fn recent(&self) -> impl ExactSizeIterator<Item = &StepTimes> {
-        self.steps.iter().take(RECENT_STEPS)
+    fn name_bottleneck(&mut self) {
+        let greatest = Some(self.greatest_limit());
+        self.contrary_steps = if greatest == self.bottleneck { 0 } else { self.contrary_steps + 1 };
+        if self.bottleneck.is_none() || self.contrary_steps >= STEPS_TO_RENAME {
+            self.bottleneck = greatest;
+            self.contrary_steps = 0;
+        }
     }
 
-    fn mean(&self, of: fn(&StepTimes) -> f64) -> f64 {
-        self.recent().map(of).sum::<f64>() / self.recent().len() as f64
+    fn greatest_limit(&self) -> Bottleneck {
+        let weighted = |limit: Bottleneck, of: fn(&StepTimes) -> f64| {
+            let weight = if self.bottleneck == Some(limit) { NAMED_WEIGHT } else { 1.0 };
+            (limit, weight * self.steps.iter().map(of).sum::<f64>())
+        };
+        let (training, training_s) = weighted(Bottleneck::Training, |step| step.training);
+        if training_s >= BUSY_SHARE * self.steps.iter().map(StepTimes::total).sum::<f64>() {
+            return training;
+        }
+        let waits = [
+            weighted(Bottleneck::Weights, |step| step.weights),
+            weighted(Bottleneck::LongEpisodes, |step| step.long_episodes),
+            weighted(Bottleneck::Generation, |step| step.generation),
+        ];
+        waits.into_iter().max_by(|a, b| a.1.total_cmp(&b.1)).map_or(Bottleneck::Generation, |(limit, _)| limit)
     }
+}
 
-    fn mean_step_s(&self) -> f64 {
-        self.mean(|step| step.training + step.generation + step.weights + step.long_episodes)
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_named_limit_does_not_alternate_but_follows_a_lasting_change() {
+        let mut pipeline = Pipeline::default();
+        let mut named_after = |generation| {
+            pipeline.steps.push_front(StepTimes { training: 10.0, generation, ..StepTimes::default() });
+            pipeline.steps.truncate(RECENT_STEPS);
+            pipeline.name_bottleneck();
+            pipeline.bottleneck().unwrap()
+        };
+        // Over six of these steps the trainer works for 75 % or for 86 % of the time.
+        for waited_s in [0.0, 0.0, 0.0, 10.0].repeat(10) {
+            assert_eq!(named_after(waited_s), Bottleneck::Training);
+        }
+        assert_eq!((1..10).find(|_| named_after(20.0) == Bottleneck::Generation), Some(3));
     }
 }

@@ -65,6 +65,11 @@ impl Generation {
                 Ok(None)
             }
             GenerateFrame::Tokens(frames) => self.on_tokens(which, frames),
+            GenerateFrame::Progress(Delay::SharedDevice) => {
+                self.stats.note_shared_device(server, self.inner.newest_version(&self.request));
+                self.avoid_training_server();
+                Ok(None)
+            }
             GenerateFrame::Progress(delay) => return self.on_progress(which, delay).map(Some),
             GenerateFrame::End { finish, tokens, receipt } => self.on_end(which, finish, tokens as usize, receipt),
             GenerateFrame::Interrupted(receipt) => self.on_interrupted(which, receipt).map(|()| None),
@@ -108,7 +113,8 @@ impl Generation {
         } else {
             attempt.stream.resume();
         }
-        attempt.is_prefilling = matches!(delay, Delay::Prefill { .. });
+        let prefilling_since = attempt.prefilling_since.unwrap_or(attempt.quiet_since);
+        attempt.prefilling_since = matches!(delay, Delay::Prefill { .. }).then_some(prefilling_since);
         // A server that trains or loads may take minutes, so it is hedged as if it were silent. A completion that can
         // move does that instead, which keeps its tokens.
         let will_move = self.request.can_move && (attempt.has_begun || delay == Delay::Training);
@@ -257,7 +263,7 @@ impl Generation {
             self.inner.leases.note_server(episode, attempt.server, attempt.as_volunteer.is_some());
         }
         attempt.has_begun = true;
-        attempt.is_prefilling = false;
+        attempt.prefilling_since = None;
         attempt.progress_limit.renew();
         attempt.heard(now, self.stats.silence_max(attempt.server, false));
         self.progress_limit.renew();

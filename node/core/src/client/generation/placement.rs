@@ -10,6 +10,7 @@ use crate::client::attempt::Attempt;
 use crate::client::routing::{self, Demand, RunningCompletion, ServerSnapshot};
 use crate::client::server_stats::{Candidate, OpenStream};
 use crate::client::servers::PermittedServers;
+use starling_protocol::assignment::Purpose;
 use starling_protocol::node_status::Slowness;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::MOVES_MAX;
@@ -25,6 +26,8 @@ const SEARCH_INTERVAL_MIN: Duration = Duration::from_secs(1);
 const EXPECTED_TOKENS_MIN: usize = 32;
 /// Only so many of a completion's first moves may serve to measure an idle server.
 const PROBING_MOVES_MAX: usize = 2;
+/// In a shared step all servers may train, and a completion must not go from one to the next for ever.
+const REDIRECTIONS_MAX: u32 = 2;
 
 /// A server that was chosen for an attempt.
 pub(super) struct Target {
@@ -46,13 +49,15 @@ pub(super) struct MoveTimer {
     /// The number of moves before a first token. Each doubles the time until the next search, so that some server
     /// finishes the prefill.
     abandoned_prefills: u32,
+    /// The number of servers that the completion has left at once, because they trained.
+    redirections: u32,
     /// Whether the server has just sent a frame, and so can be expected to answer a request for its receipt.
     is_server_heard: bool,
 }
 
 impl MoveTimer {
     pub(super) fn new(now: Instant) -> Self {
-        Self { next_search_at: now, abandoned_prefills: 0, is_server_heard: false }
+        Self { next_search_at: now, abandoned_prefills: 0, redirections: 0, is_server_heard: false }
     }
 
     pub(super) fn note_attempt_opened(&mut self, now: Instant) {
@@ -80,6 +85,9 @@ impl Inner {
         let branch = self.core.models().get(&request.model).map(|announced| u64::from(announced.branch.mark()));
         if branch == Some(lease.assignment.term.mark()) && !planted::has(Bug::SampleWithAnyVersion) {
             request.oldest_version = lease.assignment.oldest_version;
+        }
+        if lease.assignment.purpose == Purpose::Train {
+            request.priority = u32::try_from(lease.assignment.oldest_version.steps() + 1).unwrap_or(u32::MAX);
         }
         request.can_move = self.readers_below(&request.model, POOL_REVISION).is_empty();
     }
@@ -122,11 +130,10 @@ impl Generation {
         let from = attempt.server;
         let len = self.output.len();
         let permitted = self.inner.permitted_servers(&self.request);
-        let present = Candidate { server: from, failures: 0, version: PolicyVersion::default(), credit: None };
         let running = RunningCompletion {
-            server: self.stats.snapshot(present, self.inner.newest_version(&self.request)),
+            server: self.stats.snapshot(Candidate::new(from), self.inner.newest_version(&self.request)),
             is_held,
-            prefilling_for: attempt.is_prefilling.then_some(age),
+            prefilling_for: attempt.prefilling_since.map(|since| now - since),
             remaining_tokens: len.max(EXPECTED_TOKENS_MIN).min(self.request.max_tokens as usize - len),
             may_probe: self.output.receipts() < PROBING_MOVES_MAX,
         };
@@ -144,6 +151,25 @@ impl Generation {
         }
         let as_volunteer = self.target(to, permitted).as_volunteer;
         self.state.begin_move(len, Destination { reserved: self.stats.count_stream(to), as_volunteer });
+    }
+
+    /// The server has answered the request by saying that it trains. Chooses again with that knowledge, which is free
+    /// before the first token.
+    pub(super) fn avoid_training_server(&mut self) {
+        let State::Streaming { primary: attempt, hedge: None } = &self.state else { return };
+        if attempt.has_begun || attempt.as_volunteer.is_some() || self.move_timer.redirections >= REDIRECTIONS_MAX {
+            return;
+        }
+        let permitted = self.inner.permitted_servers(&self.request);
+        let present = self.stats.snapshot(Candidate::new(attempt.server), self.inner.newest_version(&self.request));
+        let has_prefix =
+            self.inner.leases.get(self.request.episode).is_some_and(|it| it.server == Some(attempt.server));
+        let Some(to) = routing::redirection(present, has_prefix, &self.candidates(&permitted), self.demand()) else {
+            return;
+        };
+        self.move_timer.redirections += 1;
+        let as_volunteer = self.target(to, permitted).as_volunteer;
+        self.state.begin_move(self.output.len(), Destination { reserved: self.stats.count_stream(to), as_volunteer });
     }
 
     /// Goes on at the destination of a move.
@@ -180,6 +206,8 @@ impl Generation {
                 failures: self.losses.failures_of(server),
                 version: versions.get(&server).copied().unwrap_or_default(),
                 credit: permitted.volunteers.as_ref().and_then(|volunteers| volunteers.credit_of(server)),
+                max_tokens: self.request.max_tokens,
+                has_limited_share: permitted.with_limited_share.contains(&server),
             };
             self.stats.snapshot(candidate, model_version)
         };

@@ -4,6 +4,7 @@
 //! call has come for a long time.
 
 use super::messages::{PartsAsk, PartsCall, PartsFailure, PartsReply, VersionWeights};
+use crate::hosting::TrainingGuard;
 use crate::leader::Leader;
 use crate::leader::loading::{LoadedTrainer, load_contributor, obstacle};
 use crate::runtime::spawn;
@@ -11,6 +12,7 @@ use parking_lot::Mutex;
 use starling_compute::train::batch::BatchSize;
 use starling_compute::train::shared::{GradientSum, PartReport, SharedWork, Work};
 use starling_compute::{ComputeError, Sample, SharingTrainer};
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::shared_step::{Ability, NoPart};
 use starling_protocol::{Hash, JobId, NodeId, Term};
 use std::sync::Arc;
@@ -145,6 +147,7 @@ struct OpenSum {
     done: oneshot::Receiver<Result<GradientSum, ComputeError>>,
     /// Each call that waits for a part holds a clone.
     callers: Arc<()>,
+    _device: TrainingGuard,
 }
 
 impl Contributor<'_> {
@@ -234,6 +237,10 @@ impl Contributor<'_> {
                 self.trainer = Some(trainer.map_err(|why| PartsFailure::new(NoPart::CannotTrain, why))?);
                 tracing::info!(model = %leader.model, "this server computes parts of the leader's steps");
             }
+            if planted::has(Bug::ContributeAtOldAdapters) && self.ability.is_some() {
+                self.loaded.insert(0, version.clone());
+                continue;
+            }
             let followed = self.sharing()?.follow(weights).await.unwrap_or(Err(ComputeError::TrainerEnded));
             self.ability = Some(followed.map_err(|why| self.failure_of(&why))?);
             self.loaded.insert(0, version.clone());
@@ -262,7 +269,12 @@ impl Contributor<'_> {
             None => {
                 let (queue, work) = mpsc::channel(CALLS_MAX);
                 let done = self.sharing()?.contribute(SharedWork { planned, queue: work });
-                let state = SumState::Open(OpenSum { queue, done, callers: Arc::default() });
+                let state = SumState::Open(OpenSum {
+                    queue,
+                    done,
+                    callers: Arc::default(),
+                    _device: self.leader.context.hosting.begin_training(),
+                });
                 Sum { attempt, weights, parts: Vec::new(), state }
             }
         };

@@ -18,6 +18,7 @@ use starling_compute::{ComputeError, StepInput, StepTrainer, Stepped};
 use starling_protocol::control::{JobState, StepMetrics};
 use starling_protocol::ledger::TrainingBatch;
 use starling_protocol::manifest::Layout;
+use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::{Fitness, NodeRecord};
 use starling_protocol::roster::Level;
 use starling_protocol::shared_step::{
@@ -96,12 +97,11 @@ impl Sharing {
                 std::future::pending().await
             };
             tokio::select! {
-                           biased;
-                           () = answer.closed() => {}
-                           stepped = &mut stepped => {
-            if let Ok(stepped) = stepped { drop(answer.send(stepped)); } }
-                           () = feed => {}
-                       }
+                biased;
+                () = answer.closed() => {}
+                stepped = &mut stepped => drop(stepped.map(|stepped| answer.send(stepped).is_ok())),
+                () = feed => {}
+            }
         }));
         done
     }
@@ -176,6 +176,7 @@ impl Sharing {
             published_s: times.committed.as_secs_f64(),
             cost: self.cost,
             own,
+            servers_idle_share: self.leader.with_ledger(|ledger| ledger.servers_idle_share()).unwrap_or_default(),
         };
         self.team.note_step(step, &outcomes);
         let obstacle = self.obstacle(layout);
@@ -227,6 +228,10 @@ impl Sharing {
         // An invitation that the log does not have yet is not enough to train.
         let is_member = |server: NodeId| services.groups.level_for(model, server) >= Level::Invited;
         servers.retain(|(server, _)| *server != services.node() && is_member(*server));
+        if planted::has(Bug::AskVolunteersForParts) {
+            let volunteers = services.models.servers_of(model).into_iter().filter(|server| !is_member(*server));
+            servers.extend(volunteers.map(|server| (server, Ok(Candidate { server, relative_speed: 2.0 }))));
+        }
         servers
     }
 }

@@ -63,6 +63,7 @@ impl JobRun<'_> {
         // I7: if the log named weights that lie on this disk alone, the death of this node would leave a version that
         // no server can load.
         let holders = self.place(needed, shortcut).await?;
+        let single_replica = holders.len() == 1;
         let publishing = replicating.elapsed();
         let version = t.batch.next;
         let consumed = t.batch.consumed();
@@ -100,6 +101,7 @@ impl JobRun<'_> {
         self.leader.pool.lock().handle_step(self.leader.now(), &of_volunteers);
         if let Some(open) = &mut *self.leader.open.lock() {
             open.last_step = shares;
+            open.single_replica = single_replica;
         }
         context.hosting.note_step(&self.leader.model);
         self.base_is_new = false;
@@ -128,9 +130,7 @@ impl JobRun<'_> {
             l.note_published(self.leader.now(), replicating.elapsed());
             l.handle_committed(version, &consumed);
         });
-        for id in &consumed {
-            self.settled.remove(id);
-        }
+        self.leader.store_old_settled(&consumed).await?;
         self.collecting_since = Instant::now();
         Ok(())
     }
@@ -211,7 +211,8 @@ impl JobRun<'_> {
                 Ok(outcome) => break outcome,
                 Err(_elapsed) => {
                     let why = self.leader.context.services.groups.why_nothing_passes(&self.leader.model);
-                    self.leader.doing(format!("waiting for a quorum to commit what was proposed: {why}"));
+                    self.leader
+                        .doing(format!("waiting for a majority of the voters to confirm the latest change: {why}"));
                 }
             }
         };

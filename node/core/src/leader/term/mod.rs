@@ -6,7 +6,7 @@ mod progress;
 mod replay;
 mod warnings;
 
-use super::batch::samples_of;
+use super::batch::{samples_for_trials, samples_of};
 use super::errors::TermError;
 use super::heldout::HeldOutMeans;
 use super::intake::{Came, Intake};
@@ -19,6 +19,7 @@ use super::token_scores::Scorer;
 use super::volunteers::Unproven;
 use super::{BEAT, Leader, OpenJob, partners, words};
 use crate::consensus::ProposeError;
+use crate::hosting::TrainingGuard;
 use crate::runtime::{NodeScope, Stopped};
 use crate::watch;
 use futures::FutureExt;
@@ -35,8 +36,8 @@ use starling_protocol::roster::Strangers;
 use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::words::count;
-use starling_protocol::{JobId, RolloutId, Term, pin};
-use std::collections::{BTreeSet, HashSet};
+use starling_protocol::{JobId, Term, pin};
+use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
 use std::pin::pin;
@@ -65,7 +66,7 @@ pub(super) async fn lead_always(leader: Arc<Leader>, mut intake: mpsc::Receiver<
             std::panic::resume_unwind(panic);
         }
         tracing::error!(model = %leader.model, "the leader's task panicked and starts over");
-        leader.doing("starting over after an error of the program, which its log has");
+        leader.doing("restarting after an internal error; see the node's log");
         tokio::time::sleep(PANICKED).await;
     }
 }
@@ -225,9 +226,6 @@ struct JobRun<'a> {
     spec: Arc<JobSpec>,
     pending_scores: PendingScores,
     intake: Intake,
-    /// Rollouts that the ledger has dealt with, apart from consumed ones. Holders list them again and again: no step
-    /// ever consumes those of evaluations and those that came too late.
-    settled: HashSet<RolloutId>,
     scorer: Scorer,
     sharing: Sharing,
     replayer: Arc<Replayer>,
@@ -266,6 +264,8 @@ struct Training {
     volunteers: Unproven,
     attempt: Attempt,
     done: oneshot::Receiver<Result<Stepped, ComputeError>>,
+    /// `None` once the trainer has finished.
+    device: Option<TrainingGuard>,
     collect_ms: u64,
     since: Instant,
 }
@@ -290,6 +290,7 @@ impl<'a> JobRun<'a> {
             .map(|ModelShape { vocab_size, context_len, .. }| ModelLimits { vocab_size, context_len })
             .unwrap_or_default();
         leader.begin_with_volunteers(state, &job).await?;
+        leader.clear_stored_settled().await?;
         let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
         *leader.open.lock() = Some(OpenJob {
@@ -298,6 +299,8 @@ impl<'a> JobRun<'a> {
             trials: Trials::default(),
             jobless_partners: BTreeSet::new(),
             last_step: Default::default(),
+            single_replica: false,
+            settled: Default::default(),
         });
         let (scorer, run_spec) = (Scorer::new(leader), job.spec.clone());
         leader.note_claimed();
@@ -318,7 +321,6 @@ impl<'a> JobRun<'a> {
             spec: Arc::new(run_spec),
             pending_scores: PendingScores::default(),
             intake: Intake::new(context.services.rollouts.clone(), leader.model.clone()),
-            settled: HashSet::new(),
             scorer,
             replayer: Arc::new(Replayer::new(leader.clone(), state)),
             held_out: HeldOutMeans::default(),
@@ -339,8 +341,8 @@ impl<'a> JobRun<'a> {
     fn on_came(&mut self, came: Came) {
         let rollouts = match came {
             Came::Listed(mut listed) => {
-                let (job, consumed, settled) = (self.job.job, &self.state.consumed, &self.settled);
-                listed.retain(|a| a.job == job && !settled.contains(&a.id) && !consumed.contains_key(&a.id));
+                listed.retain(|it| it.job == self.job.job && !self.state.consumed.contains_key(&it.id));
+                self.leader.drop_settled(&mut listed);
                 return self.intake.fetch(listed);
             }
             Came::Fetched(rollouts) => rollouts,
@@ -350,7 +352,7 @@ impl<'a> JobRun<'a> {
         for v in rollouts {
             let (id, gateway) = (v.id, v.rollout.gateway);
             let (bundle, reward) = (v.rollout.bundle, v.rollout.reward.value());
-            self.settled.insert(id);
+            self.leader.note_settled(id);
             if let Err(why) = self.job.spec.strangers.vouch(&v, |node| groups.level_for(&self.leader.model, node)) {
                 self.leader.distrust(gateway, why);
                 continue;
@@ -409,7 +411,8 @@ impl<'a> JobRun<'a> {
             tokio::select! {
                 biased;
                 stepped = trained => {
-                    let training = self.training.take().ok_or(TermError::NoStep)?;
+                    let mut training = self.training.take().ok_or(TermError::NoStep)?;
+                    drop(training.device.take());
                     match stepped? {
                         Ok(mut stepped) => {
                             if let Some(PreparedSamples { replayed, .. }) = &training.prepared {
@@ -561,7 +564,11 @@ impl<'a> JobRun<'a> {
         let samples = match (attempt, prepared.as_ref().and_then(|it| it.samples.as_ref())) {
             (Attempt::Skip, _) => Vec::new(),
             (_, Some(samples)) => samples.clone(),
-            (_, None) => samples_of(&batch, &spec.trainer.algorithm, &volunteers),
+            (_, None) => {
+                let mut samples = samples_of(&batch, &spec.trainer.algorithm, &volunteers);
+                samples.extend(samples_for_trials(&batch, self.leader.trial_tokens_left(&volunteers)));
+                samples
+            }
         };
         if samples.iter().any(|sample| !sample.constrained.is_empty()) {
             let masked = self.replayer.clone().replay(samples).map(|(samples, replayed)| {
@@ -577,7 +584,8 @@ impl<'a> JobRun<'a> {
             learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
         };
         let done = self.sharing.begin(&**trainer, input, attempt == Attempt::First);
-        self.training = Some(Training { batch, prepared, volunteers, attempt, done, collect_ms, since });
+        let device = Some(self.leader.context.hosting.begin_training());
+        self.training = Some(Training { batch, prepared, volunteers, attempt, done, device, collect_ms, since });
     }
 
     /// Repeats a failed step once, and then leaves its batch out. Two such batches in a row are no chance: the trainer

@@ -11,7 +11,7 @@ impl JobRun<'_> {
         let view = self.leader.context.services.groups.leadership(&self.leader.model).map(|v| v.borrow().clone());
         if let Some(view) = view.filter(|v| !v.is_self) {
             let why = view.wait.unwrap_or_else(|| "no quorum answers".into());
-            self.leader.doing(format!("term {} is held up: {why}", self.term));
+            self.leader.doing(format!("the leader (Raft term {}) cannot continue: {why}", self.term));
             return;
         }
         let trains = self.training.as_ref().map(|t| t.batch.next).or(self.preparing.as_ref().map(|p| p.batch.next));
@@ -48,7 +48,7 @@ impl JobRun<'_> {
 
     fn preparing_notice(&self) -> Option<String> {
         if self.preparing.as_ref()?.is_replaying {
-            return Some("replaying the grammars of its batch".into());
+            return Some("computing the batch's token masks for constrained decoding".into());
         }
         let mut rollouts = self.preparing.as_ref()?.batch.groups.iter().flat_map(|group| &group.rollouts);
         rollouts.any(|it| !it.rollout.timelines.images().is_empty()).then(|| "fetching the images of its batch".into())

@@ -41,7 +41,7 @@ export function learns(set, job, steps) {
   }
   const rewards = steps.map((step) => step.metrics?.reward?.[set]).filter((reward) => typeof reward === "number");
   if (rewards.length < 10) {
-    return { tone: "calm", text: `${set}: too few steps`, why: `${count(rewards.length, "step")} of at least 10` };
+    return { tone: "calm", text: `${set}: too few steps`, why: `${count(rewards.length, "step")} so far; a trend needs at least 10` };
   }
   const part = Math.max(5, Math.floor(rewards.length / 5));
   const [first, last] = [mean(rewards.slice(0, part)), mean(rewards.slice(-part))];
@@ -99,7 +99,7 @@ export function alarms(steps) {
   if (loud.length) {
     const last = loud[loud.length - 1];
     found.push(
-      `${count(loud.length, "step")} raised the alarm on the mismatch, the last at ${clock(last.at)}: the trained model moves away from the one that sampled. A lower learning rate helps.`,
+      `${count(loud.length, "step")} raised the mismatch KL alarm, the last at ${clock(last.at)}: the trained policy is diverging from the policy that sampled the episodes. A lower learning rate helps.`,
     );
   }
   const idle = steps.filter((step) => step.metrics?.trained_tokens === 0);

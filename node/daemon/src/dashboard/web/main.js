@@ -158,7 +158,7 @@ function closed(error) {
       "main",
       { class: "door", id: "content" },
       h("img", { src: `${BASE}icon.svg`, alt: "", width: 48, height: 48 }),
-      h("h1", null, "The dashboard needs a link"),
+      h("h1", null, "You need a sign-in link to open the dashboard"),
       why && h("p", null, why),
       h("p", null, prose("On the node's machine, `starling dashboard` prints a new one, and opens it.")),
       h(

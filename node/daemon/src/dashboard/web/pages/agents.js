@@ -96,7 +96,7 @@ function order(b, isPinned) {
       label: "Roll back to it",
       title: `Go back to ${b.name}?`,
       effect:
-        "New episodes run it at once, and what was deployed after it is withdrawn. Episodes under way end as they began.",
+        "New episodes run it at once, and what was deployed after it is withdrawn. Running episodes finish with the agent that they started with.",
       button: "Roll back",
       change: { rollback: { to: b.bundle } },
       done: `${b.name} runs the new episodes.`,
@@ -106,7 +106,7 @@ function order(b, isPinned) {
     return {
       label: "Release",
       title: `Release ${b.name}?`,
-      effect: "It stays, and the next deployment or a series of failures replaces it again.",
+      effect: "This agent keeps running, but a new deployment or repeated failures can replace it.",
       button: "Release it",
       change: "unpin",
       done: `${b.name} is no longer pinned.`,
@@ -159,7 +159,7 @@ function failure(b) {
   return section(
     `Newest failure of ${b.name}`,
     h("p", { class: "soft" }, `On client ${short(b.newest_failure.node)}`),
-    h("pre", { tabindex: "0" }, b.newest_failure.cause ?? "This link hides texts."),
+    h("pre", { tabindex: "0" }, b.newest_failure.cause ?? "This read-only link does not show error messages."),
   );
 }
 
@@ -170,7 +170,7 @@ function mine(own) {
     facts([
       ["Slots", `${own.running} of ${own.slots} busy`],
       ["Ended", count(own.ended, "episode")],
-      ["Given back", aborted.join(", ") || "none"],
+      ["Aborted", aborted.join(", ") || "none"],
       ["Waits for", own.wait ?? "nothing"],
     ]),
     own.last_failure && [

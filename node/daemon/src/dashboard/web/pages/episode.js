@@ -33,7 +33,7 @@ function view(view) {
     told.trained?.group?.length > 1 &&
       h("p", { key: "group" }, h("a", { href: `#/group/${id}` }, "Compare it with the other episodes of its group")),
     view.session.sees_texts && section("Task", task(taskOf(view, r, r))),
-    section("What trained?", h("p", null, sign(use.tone), ` ${use.text}`), advantages(told.trained?.advantages)),
+    section("What was trained on?", h("p", null, sign(use.tone), ` ${use.text}`), advantages(told.trained?.advantages)),
     (timelines.length !== 1 || !r.timelines) && section("Timelines", tree(view, told, chosen)),
     view.session.sees_texts
       ? [
@@ -48,7 +48,7 @@ function view(view) {
         ]
       : section(
           "Conversation",
-          empty("This link hides texts.", "`starling dashboard --read-only --with-texts` makes one that shows them."),
+          empty("This read-only link does not show prompts and completions.", "`starling dashboard --read-only --with-texts` makes one that shows them."),
         ),
     section("Facts", facts(about(told))),
   ];
@@ -99,9 +99,9 @@ function trained(view, { rollout: r, trained }) {
   if (!trained) return { tone: "calm", text: "Nothing so far: no step has trained on this episode yet.", moved: null };
   const step = steps(r.model, trained.version, trained.version, view.redraw).find((s) => s.version === trained.version);
   const which = `the step to version ${version(trained.version)}${step ? `, at ${clock(step.at)}` : ""}`;
-  if (trained.masked) return { tone: "calm", text: `Nothing: ${which}, took it, but it was masked.`, moved: false };
+  if (trained.masked) return { tone: "calm", text: `Nothing: ${which}, included this episode, but it was masked out of the loss.`, moved: false };
   if (trained.teaches === false) {
-    const text = `Nothing: ${which}, took it, but all rewards of its group were equal, so there was nothing to learn.`;
+    const text = `Nothing: ${which}, included this episode, but all rewards of its group were equal, so there was nothing to learn.`;
     return { tone: "calm", text, moved: false };
   }
   return { tone: "good", text: `${sentence(tokens).slice(0, -1)} trained, in ${which}.`, moved: true };
@@ -113,7 +113,7 @@ function about({ id, rollout: r, judged }) {
   return [
     ["Job", h("a", { href: `#/job/${encodeURIComponent(r.model)}/${r.job}` }, short(r.job))],
     ["Set", r.task.set],
-    ["For", purpose],
+    ["Purpose", purpose],
     ["Agent", r.agent],
     ["Client", h("code", null, short(r.gateway))],
     [
@@ -166,7 +166,7 @@ function tree(view, told, chosen) {
         h(
           "li",
           { key: i },
-          `Call ${i + 1}: ${count(t.completion_len, "token")} after ${t.prompt_len}${t.fork_cause ? `, a new timeline: ${t.fork_cause}` : ""}`,
+          `Call ${i + 1}: ${count(t.completion_len, "token")} generated, prompt length ${t.prompt_len}${t.fork_cause ? `, a new timeline: ${t.fork_cause}` : ""}`,
         ),
       ),
     );
@@ -244,7 +244,7 @@ const STEPS = [-0.05, -0.35, -1.2, -3];
  * @param {boolean | null} moved whether the tokens that may train did
  */
 function tokens(view, id, timeline, turns, moved) {
-  const word = moved ? "trained" : moved === null ? "will train once a step takes it" : "trained nothing";
+  const word = moved ? "trained" : moved === null ? "not trained on yet" : "trained nothing";
   /** @type {{ list: any[], of: number, busy: boolean, failed?: string }} */
   const page = kept(view, `tokens ${timeline}`, () => ({ list: [], of: 1, busy: false }));
   const load = () => {
@@ -275,7 +275,7 @@ function tokens(view, id, timeline, turns, moved) {
     }
     const isSampled = sampled.some(([begin, end]) => i >= begin && i < end);
     const said = isSampled
-      ? "sampled, but not trained: no receipt covers it, a grammar forced it, or another timeline has it"
+      ? "sampled, but not trained: its server did not sign it, a grammar forced it, or it is trained on in another sequence"
       : "given to the model, not trained";
     return h("span", { class: isSampled ? "masked" : "given", title: said }, visible(text));
   };
@@ -299,8 +299,8 @@ function tokens(view, id, timeline, turns, moved) {
       { class: "legend tokens", key: "legend" },
       h("span", { class: "given" }, "given"),
       h("span", { class: "masked" }, "sampled, not trained"),
-      h("span", { class: "trained s0" }, `${word}, sure`),
-      h("span", { class: "trained s4" }, `${word}, a surprise`),
+      h("span", { class: "trained s0" }, `${word}, high probability`),
+      h("span", { class: "trained s4" }, `${word}, low probability`),
       h(
         "button",
         { type: "button", class: "small", "aria-pressed": String(!!view.state.asTable), onclick: asTable },

@@ -65,7 +65,7 @@ function view(view) {
     headline({
       tone: "calm",
       text: title,
-      why: `${most}, in ${count(groups.length, "group")}. In ${taught} of them rewards differ, so that they teach something.`,
+      why: `${most}, in ${count(groups.length, "group")}. In ${taught} of these groups the rewards differ, which gives a training signal.`,
     }),
     chosen,
     filters(view, groups),

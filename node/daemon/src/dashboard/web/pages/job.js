@@ -96,9 +96,12 @@ function view(view) {
         : empty("Known after the first step."),
       isCurrent && led?.ledger ? ledger(led.ledger) : own.some((step) => step.metrics.unused) && unused(own),
     ),
+    isCurrent &&
+      led?.ledger?.single_replica &&
+      h("p", { key: "replica", class: "soft" }, "Only the leader stores a replica of the newest weights."),
     servers(view, own),
     led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1)).job === id && volunteers(view, led.volunteers),
-    own.length > 1 && section("How does training go?", h("div", { class: "small-charts" }, health(own))),
+    own.length > 1 && section("Is training stable?", h("div", { class: "small-charts" }, health(own))),
     own.length > 1 && means(own),
     section("Settings", settings(view, job)),
   ];
@@ -178,11 +181,11 @@ function times(own, bottleneck) {
 /** @param {any} ledger */
 function ledger(ledger) {
   return facts([
-    ["Episodes that run", ledger.running - ledger.leased_ahead],
+    ["Running episodes", ledger.running - ledger.leased_ahead],
     ["Ended, not trained on yet", ledger.accepted],
-    ["Given back by clients", ledger.aborted],
+    ["Aborted by clients", ledger.aborted],
     ["Leases that expired", ledger.leases_expired],
-    ["Refused as not genuine", ledger.rollouts_invalid],
+    ["Rejected as invalid", ledger.rollouts_invalid],
     ["Too stale to train", ledger.stale_dropped],
     ["Past the straggler timeout", ledger.given_up],
   ]);
@@ -192,7 +195,7 @@ function ledger(ledger) {
 function unused(own) {
   const sum = (/** @type {string} */ cause) => own.reduce((sum, step) => sum + (step.metrics.unused?.[cause] ?? 0), 0);
   return facts([
-    ["Given back by clients", sum("aborted")],
+    ["Aborted by clients", sum("aborted")],
     ["Leases that expired", sum("expired")],
     ["Too stale to train", sum("stale")],
     ["Past the straggler timeout", sum("given_up")],
@@ -209,8 +212,8 @@ const BOTTLENECKS = new Map([
 
 /** Figures of each step, with what to make of them. */
 const HEALTH = [
-  ["mismatch_kl", "Mismatch KL", "Should stay near 0: the trained model against the one that sampled."],
-  ["entropy", "Entropy", "Falls as the model grows sure; at 0 it tries nothing new."],
+  ["mismatch_kl", "Mismatch KL", "KL divergence between the trained policy and the policy that sampled. It should stay near 0."],
+  ["entropy", "Entropy", "Falls as the model becomes more confident; at 0 it no longer explores."],
   ["grad_norm", "Gradient norm", "Spikes indicate steps with large updates."],
   ["clip_fraction", "Clipped tokens", "If this share grows, lower the learning rate."],
   ["staleness_mean", "Staleness", "Versions between sampling and training."],

@@ -138,7 +138,7 @@ export function scores(job, sets) {
     return h(
       "p",
       { class: "soft", key: "none" },
-      "Held-out tasks: not measured. The job's file asks for that under [evaluate].",
+      "Held-out tasks: not measured. To measure them, add [evaluate] to the job file.",
     );
   const phase = (/** @type {any} */ p) => (typeof p === "string" ? `at the ${p}` : `after step ${p.step}`);
   const cell = (/** @type {any} */ score) =>

@@ -55,7 +55,7 @@ function view(view) {
       ]),
     ),
     credit(view, status.machine.credit),
-    section("Did it count?", facts(counted(view, status))),
+    section("Was its work used?", facts(counted(view, status))),
     ...asVolunteer(status),
   ];
 }
@@ -82,8 +82,8 @@ function counted(view, { agents, client }) {
   }
   const { work, failed } = own;
   if (!work) return [["Work", failed ?? "Asking …"]];
-  const of = work.is_sample ? `${work.episodes} looked at` : count(work.episodes, "episode");
-  const trained = work.trained === null ? "not known: no member of their groups responds" : `${work.trained} of them`;
+  const of = work.is_sample ? `a sample of ${work.episodes}` : count(work.episodes, "episode");
+  const trained = work.trained === null ? "not known: no node with the model's training log responds" : `${work.trained} of them`;
   const hasRun = agents || work.episodes > 0;
   return [
     ["Episodes stored on the mesh", hasRun && of],
@@ -91,7 +91,7 @@ function counted(view, { agents, client }) {
     [
       "Under way",
       agents
-        ? `${agents.running} run, ${agents.ending} ended and not accepted yet`
+        ? `${agents.running} running, ${agents.ending} ended and waiting to be stored`
         : "no episodes: this node runs no agents",
     ],
     ["Sampled since its models were loaded", count(work.tokens ?? 0, "token")],
@@ -130,7 +130,7 @@ function actions(paused, drain) {
       button: "Resume",
       path: "resume",
       body: {},
-      done: "The machine works again.",
+      done: "The machine has resumed.",
     });
   const leave = () =>
     confirm({

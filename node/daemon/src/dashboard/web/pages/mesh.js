@@ -58,7 +58,7 @@ function verdict(live, lost, missed) {
   const alone = missed.find((one) => one.isAlone);
   if (lost.length === 1) return { tone: "look", text: `${here}; ${short(lost[0].record.node)} has vanished.` };
   if (lost.length) return { tone: "look", text: `${here}; ${lost.length} vanished in the last 10 minutes.` };
-  if (alone) return { tone: "look", text: `${here}, but no other reaches ${short(alone.peer)}.` };
+  if (alone) return { tone: "look", text: `${here}, but no other node can reach ${short(alone.peer)}.` };
   if (missed.length) return { tone: "look", text: `${here}, but some cannot reach each other directly.` };
   return live === 1
     ? { tone: "calm", text: "This node is alone." }
@@ -165,7 +165,7 @@ function columns(view, standing, newest) {
       cell: (/** @type {any} */ n) => `${n.record.device?.name || "not measured"}`,
       by: (/** @type {any} */ n) => n.record.device?.name ?? "",
     },
-    { title: "Link", cell: line, by: line },
+    { title: "Connection", cell: line, by: line },
     { title: "Load", cell: (/** @type {any} */ n) => load(n, view.told("models")?.models ?? []) },
     {
       title: "Free disk",

@@ -47,7 +47,7 @@ function all(view) {
         },
         { title: "Servers", cell: (m) => m.served_by.length, by: (m) => m.served_by.length, right: true },
         {
-          title: "Trains",
+          title: "Running job",
           cell: (m) =>
             m.job
               ? h("a", { href: `#/job/${encodeURIComponent(m.model)}/${m.job}` }, `job ${short(m.job)}`)
@@ -76,7 +76,7 @@ function one(view, name) {
   return [
     headline({ tone: led ? "good" : "look", text, why: led ? undefined : view.error(`leader/${name}`) }),
     section(
-      "The group",
+      "Leader and voters",
       facts([
         ["Version", version(led?.version ?? known.version)],
         ["Term", version(led?.term ?? here?.term)],
@@ -86,7 +86,7 @@ function one(view, name) {
         ],
         ["Served by", count(known.served_by.length, "node")],
         [
-          "Generation",
+          "Recoveries from a lost majority",
           led?.line
             ? `${led.line.generation}${led.line.generation ? `: opened by ${short(led.line.opened_by)} after a quorum was lost` : ": no quorum was ever lost for good"}`
             : "unknown",
@@ -95,7 +95,7 @@ function one(view, name) {
       ]),
     ),
     section(
-      "Terms",
+      "Leadership periods (Raft terms)",
       past.length
         ? table(view, {
             name: "terms",

@@ -77,6 +77,6 @@ function node(status) {
     ],
     ["Device", status.device?.name ?? "not measured"],
     ["Agents", agents ? `${agents.running} of ${agents.slots} slots busy, ${agents.ended} episodes ended` : false],
-    ["Version", status.version],
+    ["Starling release", status.version],
   ];
 }

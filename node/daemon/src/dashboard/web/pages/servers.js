@@ -56,7 +56,7 @@ export function servers(view, own) {
     { title: "Server", cell: (row) => [h("code", null, short(row.node)), ` ${name(row)}`], by: (row) => row.node },
     share("Sampled", "sampled"),
     share("Trained", "trained"),
-    { title: "Why it computed no part of the last step", cell: reason, by: reason },
+    { title: "Why it computed no gradients in the last step", cell: reason, by: reason },
   ];
   const rows = [...sums.values()].sort((a, b) => b.trained - a.trained || b.sampled - a.sampled);
   return section(

@@ -6,7 +6,7 @@ import { facts, section, sign } from "../parts.js";
 import { table } from "../table.js";
 
 /** @type {Record<string, string>} */
-const STATES = { away: "Away", waiting: "Waiting for a place", accepted: "Accepted" };
+const STATES = { away: "Away", waiting: "Waiting for a free slot", accepted: "Accepted" };
 
 /** @type {Record<string, string>} */
 const FAULTS = {
@@ -22,6 +22,7 @@ const KINDS = [
   ["given", "Tokens given"],
   ["trained", "Trained"],
   ["refused", "Refused"],
+  ["not_needed", "Not needed"],
 ];
 
 /** @param {any} volunteer @returns {import("../dom.js").Child} */
@@ -30,22 +31,27 @@ function state({ state, suspension, trial_tokens_left }) {
   return [sign("look"), ` Suspended until ${clock(suspension.until)}: ${FAULTS[suspension.fault] ?? suspension.fault}`];
 }
 
+/** @param {any} row a volunteer or a job @param {string} kind @returns {number} */
+function count({ tokens }, kind) {
+  return kind === "not_needed" ? Math.max(0, tokens.given - tokens.trained - tokens.refused) : tokens[kind];
+}
+
 /** @param {any} volunteer @param {string} kind */
 function tokens(volunteer, kind) {
-  return volunteer.tokens[kind].toLocaleString("en");
+  return count(volunteer, kind).toLocaleString("en");
 }
 
 const TOKEN_COLUMNS = KINDS.map(([kind, title]) => ({
   title,
   cell: (/** @type {any} */ row) => tokens(row, kind),
-  by: (/** @type {any} */ row) => row.tokens[kind],
+  by: (/** @type {any} */ row) => count(row, kind),
   right: true,
 }));
 
 /** This node's tokens in all jobs. @param {import("../parts.js").View} view @param {any[]} jobs */
 export function credit(view, jobs) {
   if (jobs.length === 0) return false;
-  const total = (/** @type {string} */ kind) => jobs.reduce((sum, job) => sum + job.tokens[kind], 0).toLocaleString("en");
+  const total = (/** @type {string} */ kind) => jobs.reduce((sum, job) => sum + count(job, kind), 0).toLocaleString("en");
   /** @type {import("../table.js").Column<any>[]} */
   const columns = [{ title: "Job", cell: (row) => `${row.name} (${row.model})`, by: (row) => row.name }, ...TOKEN_COLUMNS];
   return section(
@@ -69,7 +75,7 @@ export function volunteers(view, all) {
   return section(
     "What do volunteers give?",
     table(view, { name: "volunteers", rows, key: (row) => row.node, words: (row) => `${row.node} ${name(row)} ${row.state}`, columns }),
-    h("p", { class: "soft", key: "rest" }, "Tokens that are neither trained nor refused were in groups with equal rewards."),
+    h("p", { class: "soft", key: "rest" }, "Tokens are not needed if they give no gradient, as in a group with equal rewards."),
   );
 }
 

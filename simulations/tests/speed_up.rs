@@ -1,0 +1,106 @@
+//! The episodes an hour of pools, against those of the owner's GPU alone.
+//!
+//! At full size one run of a large pool takes half an hour. These pools are `homes-*` and `friends-*` with episodes, KV
+//! caches, transfers, latencies and sessions all [`SCALE`] times shorter. The nodes' own timers stay as they are.
+
+use starling_simulations::run;
+use starling_simulations::scenario::parse;
+use std::sync::Arc;
+
+const SCALE: u32 = 8;
+
+#[derive(Clone, Copy, Debug)]
+struct Pool {
+    /// Invited servers beside the owner's, and equal to it.
+    friends: u32,
+    volunteers: u32,
+    rank: u32,
+    episodes: u32,
+    /// At full size. It allows for ten steps of warm-up and at least as many that are measured.
+    duration_s: u32,
+}
+
+impl Pool {
+    fn scenario(self) -> String {
+        let Self { friends, volunteers, rank, episodes, duration_s } = self;
+        let scaled = |value: u32| f64::from(value) / f64::from(SCALE);
+        // Adapters have 4 MiB for each rank. Links are twice as fast and adapters a quarter as large, since servers would
+        // not pass on an eighth of the smallest ones to each other.
+        let home = "role = 'server', uplink_mbit_s = 40, downlink_mbit_s = 200";
+        let mut nodes = vec![format!(
+            "{{ name = 'owner', role = 'server,client', device = 'd0', slots = {}, uplink_mbit_s = 80, downlink_mbit_s = 400 }}",
+            5 * episodes
+        )];
+        if friends > 0 {
+            nodes.push(format!("{{ name = 'friend', device = 'd0', count = {friends}, {home} }}"));
+        }
+        let mut lines = vec![
+            "name = 'pool'\nabout = 'A pool.'\nconverge_s = 3000\nlongest_wait_s = 3000\ndrawn_faults = false"
+                .to_owned(),
+            format!("duration_s = {}\nnetwork.latency_ms = [{}, {}]", duration_s / SCALE, scaled(10), scaled(75)),
+        ];
+        for (i, speed) in [1.0, 0.5, 0.25, 0.1].into_iter().enumerate() {
+            lines.push(format!("device.d{i} = {{ gpu_speed = {speed}, gpu_scale = {SCALE} }}"));
+            if let count @ 1.. = volunteers / 4 {
+                nodes.push(format!(
+                    "{{ name = 'volunteer-{i}', standing = 'stranger', device = 'd{i}', count = {count}, {home} }}"
+                ));
+            }
+        }
+        if volunteers > 0 {
+            let times = format!("at_s = 20, mean_s = {}, away_s = {}", scaled(3600), scaled(400));
+            lines.push(format!(
+                "fault = [{{ kind = 'churn', nodes = 'volunteer-*', session = 'exponential', {times} }}]"
+            ));
+        }
+        lines.extend([
+            format!("node = [{}]\n[job]\ngroups_per_step = {}\nadapter_mib = {rank}", nodes.join(","), episodes / 8),
+            format!(
+                "lengths = {{ mean = {}, sigma = 0.9, max = {}, tool_s = {} }}",
+                2000 / SCALE,
+                16_000 / SCALE,
+                scaled(2)
+            ),
+            "strangers = 'checked'\ngroup_size = 8\nstaleness_max = 4\nlease_ttl_s = 120\nturns = [1, 7]".to_owned(),
+            "agent_crash = 0.0\nagent_hang = 0.0\nagent_fork = 0.0\nwarmup_steps = 10\ntrained_share_min = 0.97"
+                .to_owned(),
+        ]);
+        lines.join("\n")
+    }
+
+    /// At full size.
+    fn episodes_per_hour(self, seed: u64) -> f64 {
+        let outcome = run(&Arc::new(parse(&self.scenario()).expect("a scenario")), seed, false);
+        assert!(outcome.violations.is_empty(), "{self:?}, seed {seed}: {:?}", outcome.violations);
+        let found = outcome.throughput.expect("steps behind the warm-up");
+        let step_s = found.step_s * f64::from(SCALE);
+        eprintln!(
+            "{self:?}, seed {seed}: {} steps of {step_s:.0} s, staleness {:.1}",
+            outcome.counts.steps, found.staleness
+        );
+        3600.0 * f64::from(self.episodes) / step_s
+    }
+}
+
+#[test]
+#[ignore = "takes most of an hour: `make acceptance` runs it"]
+fn pools_reach_their_targets_on_three_seeds() {
+    let pool =
+        |friends, volunteers, rank, episodes, duration_s| Pool { friends, volunteers, rank, episodes, duration_s };
+    let targets = [
+        (pool(0, 0, 16, 128, 12_000), 1.0),
+        (pool(7, 56, 4, 512, 4400), 10.0),
+        (pool(2, 0, 16, 128, 7000), 2.3),
+        (pool(0, 4, 16, 128, 10_000), 1.55),
+        (pool(7, 0, 16, 128, 3600), 4.0),
+        (pool(7, 0, 4, 512, 7200), 5.5),
+        (pool(7, 56, 16, 128, 3000), 3.7),
+        (pool(7, 56, 4, 128, 2600), 5.5),
+    ];
+    let of_seeds = [1, 2, 3].map(|seed| targets.map(|(pool, _)| pool.episodes_per_hour(seed)));
+    let mean = |row: usize| of_seeds.iter().map(|rates| rates[row]).sum::<f64>() / 3.0;
+    for (row, (pool, target)) in targets.iter().enumerate() {
+        eprintln!("{pool:?}: {:.0} episodes an hour, {:.2} times, expected {target}", mean(row), mean(row) / mean(0));
+    }
+    assert!(targets.iter().enumerate().all(|(row, (_, target))| mean(row) >= target * mean(0)));
+}

@@ -1,0 +1,271 @@
+"""pools.py [TEST...]: pools of real processes. All classes but `Defaults` take minutes, and need root and an idle machine."""
+
+import array
+import json
+import os
+import pathlib
+import random
+import shutil
+import signal
+import statistics
+import struct
+import subprocess
+import sys
+import time
+import unittest
+
+from local_pool import MODEL, Pool, until
+
+REPOSITORY = pathlib.Path(__file__).resolve().parents[2]
+AGENT = f"{sys.executable} -S {REPOSITORY / 'tests/python/pool_agent.py'}"
+TASKS = "tasks = [{ name = 'tasks', train = 'rows.jsonl' }]"
+EMBEDDED = f"model = {{ name = '{MODEL}', from = 'embedded' }}"
+QUOTA_CORES = 0.17
+
+
+def tasks(differing_one_in):
+    return [{"id": f"task {n}", "differs": n % differing_one_in == 0} for n in range(32)]
+
+
+def chats(turns):
+    def turn(n):
+        return [{"role": "user", "content": f"{n}+27"}, {"role": "assistant", "content": f"It is {n + 27}."}]
+
+    return [{"messages": [message for n in range(first, first + turns) for message in turn(n)]} for first in range(100, 900)]
+
+
+def write_random_model(directory, layers):
+    """The embedded model's shape with so many layers. It ends a completion after about 220 tokens, by chance."""
+    shutil.copytree(REPOSITORY / "node/embedded", directory)
+    config = json.loads((directory / "config.json").read_text())
+    (directory / "config.json").write_text(json.dumps({**config, "num_hidden_layers": layers}))
+    stored = (directory / "model.safetensors").read_bytes()
+    header, data, rng = {}, b"", random.Random(1)
+    for name, tensor in json.loads(stored[8 : 8 + struct.unpack("<Q", stored[:8])[0]]).items():
+        if name == "__metadata__" or (".layers." in name and int(name.split(".")[2]) >= layers):
+            continue
+        shape = tensor["shape"]
+        values = [1.0] * shape[0] if len(shape) == 1 else [rng.gauss(0, 0.02) for _ in range(shape[0] * shape[1])]
+        header[name] = {"dtype": "F32", "shape": shape, "data_offsets": [len(data), len(data) + 4 * len(values)]}
+        data += array.array("f", values).tobytes()
+    text = json.dumps(header).encode()
+    text += b" " * (-len(text) % 8)
+    (directory / "model.safetensors").write_bytes(struct.pack("<Q", len(text)) + text + data)
+
+
+def trained_by(step, node):
+    return step["metrics"].get("servers", {}).get(node.id, {}).get("trained_tokens", 0)
+
+
+def contributed_share(steps):
+    """The share of the trained tokens whose gradient another server than the step's leader computed."""
+    shares = [share for step in steps for server, share in step["metrics"]["servers"].items() if server != step["holders"][0]]
+    return sum(share["trained_tokens"] for share in shares) / sum(step["metrics"]["trained_tokens"] for step in steps)
+
+
+class Defaults(unittest.TestCase):
+    def test_a_trial_ends_although_all_rewards_are_equal_and_the_status_names_the_single_replica(self):
+        with Pool() as pool:
+            owner = pool.server()
+            pool.server(invited=False)
+            pool.client(AGENT, 8)
+            rows = [{**task, "differs": False} for task in tasks(1)]
+            pool.submit(f"name = 'equal'\nsteps = 10000\nstrangers = 'checked'\nsampling.max_tokens = 16\n{EMBEDDED}\n{TASKS}", rows)
+            until("the end of the trial", lambda: any(step["metrics"]["accepted_volunteers"] for step in owner.steps()))
+            steps = owner.steps()
+            on_trial = [step["metrics"] for step in steps if not step["metrics"]["accepted_volunteers"]]
+            self.assertLess(sum(tokens["given"] for metrics in on_trial for tokens in metrics["volunteers"].values()), 1000)
+            self.assertEqual(len({step["weights"] for step in steps}), 1)
+            status = subprocess.check_output([*owner.command, "status"], text=True)
+            self.assertRegex(status, r"(\d+) tokens given, 0 trained, 0 refused, \1 not needed")
+            self.assertIn("only this node stores a replica", status)
+            pool.add("--role", "witness")
+            until("a second replica", lambda: (owner.model().get("ledger") or {}).get("single_replica") is False)
+
+    def test_the_staleness_rises_for_adapters_on_several_servers(self):
+        with Pool() as pool:
+
+            def is_raised(settings):
+                report = pool.submit(f"name = 'stale'\nsteps = 1\n{settings}\n{EMBEDDED}\n{TASKS}", tasks(1))
+                return any("`staleness_max` defaults to 4" in note for note in report.get("notes", []))
+
+            lora = "trainer.lora.rank = 2"
+            owner = pool.server()
+            self.assertFalse(is_raised(lora))
+            friend = pool.server()
+            until("the second server", lambda: friend.get("status")["serving"] and len(owner.get("status")["members"]) == 2)
+            self.assertTrue(is_raised(lora))
+            for exception in ["", f"{lora}\nstaleness_max = 1", f"{lora}\nalgorithm = 'rloo'"]:
+                self.assertFalse(is_raised(exception), exception)
+
+
+class Speed(unittest.TestCase):
+    """Four servers with equal CPU quotas against one."""
+
+    def measure(self, others, layers, groups, differing_one_in):
+        """The sampled tokens a second that steps consume, the owner's `1 + G/T`, and the idle share of the idlest server."""
+        with Pool() as pool:
+            owner = pool.server()
+            servers = [owner, *(pool.server(invited=others == "invited") for _ in range(0 if others == "none" else 3))]
+            write_random_model(pool.root / "model", layers)
+            job = f"""name = 'speed'\nsteps = 10000\ngroups_per_step = {groups}\ngroup_size = 4\nstaleness_max = 4\nstrangers = 'checked'
+                sampling.max_tokens = 480\ntrainer = {{ lora.rank = 8, learning_rate = 1e-6 }}\nmodel = {{ name = '{MODEL}', path = 'model' }}\n{TASKS}"""
+            pool.submit(job, tasks(differing_one_in))
+            until("all servers", lambda: all(server.get("status")["serving"] for server in servers))
+            for server in servers:
+                server.limit(QUOTA_CORES)
+            pool.client(AGENT, 5 * 4 * groups)
+            accepted = 3 if others == "checked" else 0
+            ready = until("the trials", lambda: [step for step in owner.steps() if len(step["metrics"]["accepted_volunteers"]) == accepted])
+
+            def mark(version):
+                step = owner.reach(version)[-1]
+                return step["version"], time.monotonic(), [server.cpu_seconds() for server in servers], owner.cpu_seconds("train")
+
+            first, begun, cpu_before, training_before = mark(ready[0]["version"] + (3 if others == "none" else 6))
+            last, ended, cpu_after, training_after = mark(first + (12 if others == "none" else 40))
+            steps = owner.steps(first + 1)[: last - first]
+            if os.environ.get("V"):  # KNOB
+                for s in steps: m = s["metrics"]; print(s["version"], s["term"], m["collect_ms"], m["train_ms"], m["replicate_ms"], round(m["staleness_mean"], 1), m["bottleneck"], m["unshared"], [(v["sampled_tokens"], v["trained_tokens"], v["no_part"]) for v in m["servers"].values()], [v["given"] for v in m["volunteers"].values()])  # KNOB
+                for n in servers: os.system(f"cat /proc/{n.process.pid}/task/*/stat | awk '{{a[$2]+=$14+$15}} END {{for(k in a) if(a[k]>5) printf \"%s %d \", k, a[k]; print \"\"}}'")  # KNOB
+            tokens = sum(step["consumed"] * step["metrics"]["rollout_stats"]["completion_length_mean"] for step in steps)
+            used = [after - before for before, after in zip(cpu_before, cpu_after)]
+            idle = [1 - seconds / (ended - begun) / QUOTA_CORES for seconds in used]
+            speed = tokens / (ended - begun)
+            print(f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step, idle", *(f"{it:.0%}" for it in idle), flush=True)
+            return speed, used[0] / max(training_after - training_before, 1e-3), max(idle)
+
+    def medians(self, kinds, **job):
+        runs = [[self.measure(others, **job) for others in kinds] for _ in range(3)]
+        return [[statistics.median(figure) for figure in zip(*of_kind)] for of_kind in zip(*runs)]
+
+    def test_a_job_that_generation_limits(self):
+        alone, invited, checked = self.medians(["none", "invited", "checked"], layers=3, groups=8, differing_one_in=4)
+        ideal = min(4, alone[1])
+        print(f"of an ideal {ideal:.2f}: invited {invited[0] / alone[0]:.2f}, checked {checked[0] / alone[0]:.2f}; idle {invited[2]:.0%}")
+        self.assertGreaterEqual(min(invited[0], checked[0]) / alone[0], 0.75 * ideal)
+        self.assertLess(invited[2], 0.2)
+
+    def test_a_job_that_one_trainer_would_limit(self):
+        alone, invited = self.medians(["none", "invited"], layers=2, groups=4, differing_one_in=1)
+        print(f"invited {invited[0] / alone[0]:.2f}, against a single trainer's ceiling of {alone[1]:.2f}")
+        self.assertGreater(invited[0] / alone[0], 2.57)
+
+
+class SharedSteps(unittest.TestCase):
+    def test_a_second_core_shortens_the_steps_of_smollm2(self):
+        job = f"""name = 'sft'\nsteps = 1000\nmodel = {{ name = '{MODEL}', path = '{os.environ["STARLING_TEST_SMOLLM2"]}' }}
+            transcripts = {{ train = 'rows.jsonl', batch_size = 16 }}\ntrainer.lora.rank = 8"""
+        with Pool() as pool:
+            owner = pool.server()
+            owner.limit(1)
+            pool.submit(job, chats(9))
+            owner.reach(3)
+            alone_ms = statistics.mean(step["metrics"]["train_ms"] for step in owner.steps(2))
+
+            def measure(name):
+                first = owner.model()["version"] + 2
+                version = until("a shared step", lambda: [step for step in owner.steps(first) if contributed_share([step])])[0]["version"]
+                owner.reach(version + 1)
+                steps = owner.steps(version)
+                factor = alone_ms / statistics.mean(step["metrics"]["train_ms"] for step in steps)
+                print(f"{name}: {steps[0]['metrics']['tokens']} tokens, {factor:.2f} times as fast, {contributed_share(steps):.0%} contributed")
+                return factor, contributed_share(steps)
+
+            friend = pool.server()
+            friend.limit(1)
+            fast_link, _ = measure("loopback")
+            friend.limit(0.25)
+            _, slow_share = measure("a quarter of a core")
+            friend.kill()
+            pool.server("--upload", "20").limit(1)
+            slow_link, _ = measure("20 Mbit/s")
+            self.assertTrue(fast_link >= 1.4 and slow_link >= 1.25 and 0.1 <= slow_share <= 0.3)
+
+    def test_every_gradient_is_whole_through_kills_and_stalls(self):
+        # Each step trains all rows and hardly moves the weights, so all steps must have the gradient of the first.
+        job = f"""name = 'faults'\nsteps = 10000\n{EMBEDDED}\ntranscripts = {{ train = 'rows.jsonl', batch_size = 128 }}
+            trainer = {{ lora.rank = 8, learning_rate = 1e-12 }}"""
+        with Pool() as pool:
+            servers = [pool.server() for _ in range(5)]
+            pool.submit(job, chats(6)[:128])
+            until("the voters", lambda: len(servers[0].model().get("voters", [])) >= 3)
+
+            def computing_contributor():
+                leader = pool.leader()
+                before = {server: server.cpu_seconds("train") for server in servers if server != leader}
+                last = leader.steps(leader.model()["version"])
+                time.sleep(0.15)
+                return next((it for it in before if last and trained_by(last[0], it) and it.cpu_seconds("train") > before[it] + 0.02), None)
+
+            for fault in range(1, 56):
+                contributor = until("a contributor with a part", computing_contributor)
+                if fault % 11 and fault % 5 == 0:
+                    contributor.process.send_signal(signal.SIGSTOP)
+                    time.sleep(6)
+                    contributor.process.send_signal(signal.SIGCONT)
+                else:
+                    victim = contributor if fault % 11 else pool.leader()
+                    victim.kill()
+                    victim.start()
+            first, *steps = pool.leader().steps()
+            self.assertEqual(contributed_share([first]), 0)
+            errors = [abs(step["metrics"][name] / first["metrics"][name] - 1) for step in steps for name in ("grad_norm", "loss")]
+            failed = sum(any(share["no_part"] == "failed" for share in step["metrics"]["servers"].values()) for step in steps)
+            print(f"{len(steps)} steps, {failed} name a failed server, {contributed_share(steps):.0%} contributed, largest error {max(errors):.1e}")
+            self.assertLess(max(errors), 0.005)
+            self.assertEqual({step["metrics"]["trained_tokens"] for step in steps}, {first["metrics"]["trained_tokens"]})
+            self.assertFalse(any("the step failed" in log.read_text() for log in pool.root.glob("*.log")))
+
+    def test_the_demos_job_learns_as_much_with_contributors(self):
+        def gain(servers, steps, groups, rank):
+            job = (REPOSITORY / "examples/demo.toml").read_text().replace("../tasks", str(REPOSITORY / "tasks"))
+            job = job.replace('"starling-byte"', f'"{MODEL}"').replace("steps = 70", f"steps = {steps}").replace("= 48", f"= {groups}")
+            job = job.replace("learning_rate = 2e-4", f"learning_rate = 1e-3\nlora.rank = {rank}").replace("samples = 256", "samples = 1024")
+            with Pool() as pool:
+                # On a whole core these steps take less than a second, and would not be shared.
+                for _ in range(servers):
+                    pool.server().limit(1 / servers)
+                pool.client("starling demo-agent --worker", 64)
+                pool.submit(job)
+                ended = until("the job's end", lambda: [job for job in pool.nodes[0].model()["jobs"] if job["end"]], 3600)[0]
+                before, after = (statistics.mean(score["mean"] for score in it["scores"].values()) for it in ended["evaluations"])
+                share = contributed_share(pool.nodes[0].steps())
+                print(f"{servers} servers, rank {rank}, {steps} steps of {groups} groups: {before:.3f} to {after:.3f}, {share:.0%} contributed")
+                return after - before, share
+
+        shared, share = gain(3, 40, 48, 16)
+        alone, _ = gain(1, 40, 48, 16)
+        gain(1, 10, 192, 4)
+        self.assertTrue(alone > 0.1 and shared >= 0.8 * alone and share >= 1 / 3)
+
+
+class FormerRelease(unittest.TestCase):
+    """STARLING_TEST_FORMER is the program of release 0.4.0."""
+
+    def test_its_server_gets_no_part_and_can_lead_next(self):
+        with Pool() as pool:
+            new = [pool.server(), pool.server()]
+            # Leadership goes to a much faster server, which the old one must not be.
+            old = pool.server(program=os.environ["STARLING_TEST_FORMER"])
+            old.limit(0.3)
+            job = f"name = 'mixed'\nsteps = 10000\n{EMBEDDED}\ntrainer.lora.rank = 8\n"
+            pool.submit(job + "transcripts = { train = 'rows.jsonl', batch_size = 128 }", chats(6))
+            until("the voters", lambda: len(old.model().get("voters", [])) == 3)
+
+            def shared_step():
+                # The log has no shares while an old server votes, but the leader's status has.
+                shares = (pool.leader().model().get("ledger") or {}).get("last_step", {}).get("servers", {})
+                return all(shares.get(server.id, {}).get("trained_tokens") for server in new) and shares
+
+            share = until("a shared step", shared_step)[old.id]
+            self.assertEqual((share["trained_tokens"], share["no_part"]), (0, "older_release"))
+            self.assertFalse(pool.submit(job + TASKS, tasks(1)).get("notes"), "the default staleness stays")
+            old.limit(1)
+            for server in new:
+                server.run("node", "pause")
+            until("a step of the old server", lambda: old.steps()[-1]["holders"][0] == old.id)
+
+
+if __name__ == "__main__":
+    unittest.main()
