@@ -51,7 +51,7 @@ pub struct Throughput {
     /// The tokens that each server sampled.
     #[serde(skip)]
     pub sampled: BTreeMap<NodeIx, u64>,
-    /// The number of values in the state of leaders and of clients, sampled every 1,000 s.
+    /// The number of values in the state of leaders and of clients, from time to time.
     #[serde(skip)]
     pub state_sizes: BTreeMap<&'static str, Vec<usize>>,
     /// The times at which each device worked.
@@ -106,7 +106,7 @@ pub(crate) struct Meter {
     /// The mean staleness of each step, by its number.
     pub(crate) staleness: BTreeMap<u64, f64>,
     pub(crate) sampled: BTreeMap<NodeIx, u64>,
-    state_sizes: BTreeMap<&'static str, Vec<usize>>,
+    pub(crate) state_sizes: BTreeMap<&'static str, Vec<usize>>,
     pub(crate) prefill_new: u64,
     pub(crate) prefill_computed: u64,
 }
@@ -152,11 +152,6 @@ impl Meter {
 
     pub(crate) fn note_lost(&mut self, loss: Loss) {
         *self.lost.entry(loss).or_default() += 1;
-    }
-
-    /// Counts the values in a state as `Debug` prints it. That covers every collection, also one that is added later.
-    pub(crate) fn note_state(&mut self, of: &'static str, dump: &str) {
-        self.state_sizes.entry(of).or_default().push(dump.matches(',').count());
     }
 
     /// Notes work that ends now.

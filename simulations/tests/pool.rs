@@ -97,11 +97,13 @@ fn the_states_of_leaders_and_clients_do_not_grow_over_5000_steps() {
         weights_kib = 1\noptimizer_state_every = 0\nlease_ttl_s = 1\nforged = 0.06\nagent_hang = 0.0\nagent_fork = 0.0";
     let outcome = outcome(text, 1);
     let sizes = outcome.throughput.unwrap().state_sizes;
-    eprintln!("{} steps, {} crashes: {sizes:?}", outcome.counts.steps, outcome.counts.crashes);
+    eprintln!("{} steps, {} crashes", outcome.counts.steps, outcome.counts.crashes);
     assert!(outcome.counts.steps >= 5000);
-    for of_node in [&sizes["leader"], &sizes["client"]] {
-        // One more value in ten steps would exceed this.
-        assert!(of_node.len() >= 4 && of_node[of_node.len() - 1] < of_node[0] + 350, "{sizes:?}");
+    for of in ["leader", "client"] {
+        let quarter = sizes[of].len() / 4;
+        let [first, last] = [0, 3].map(|nth| sizes[of][nth * quarter..][..quarter].iter().sum::<usize>() / quarter);
+        eprintln!("a {of} has {first} values in the first quarter, and {last} in the last");
+        assert!(last < first + first / 10, "{sizes:?}");
     }
 }
 

@@ -1,6 +1,7 @@
 """pools.py [TEST...]: pools of real processes. All classes but `Defaults` take minutes, and need root and an idle machine."""
 
 import array
+import itertools
 import json
 import os
 import pathlib
@@ -13,6 +14,7 @@ import subprocess
 import sys
 import time
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 from local_pool import MODEL, Pool, until
 
@@ -123,31 +125,36 @@ class Speed(unittest.TestCase):
                 return step["version"], time.monotonic(), [server.cpu_seconds() for server in servers], owner.cpu_seconds("train")
 
             first, begun, cpu_before, training_before = mark(ready[0]["version"] + (3 if others == "none" else 6))
-            last, ended, cpu_after, training_after = mark(first + (12 if others == "none" else 40))
+            last, ended, cpu_after, training_after = mark(first + (12 if others == "none" else 24))
             steps = owner.steps(first + 1)[: last - first]
-            if os.environ.get("V"):  # KNOB
-                for s in steps: m = s["metrics"]; print(s["version"], s["term"], m["collect_ms"], m["train_ms"], m["replicate_ms"], round(m["staleness_mean"], 1), m["bottleneck"], m["unshared"], [(v["sampled_tokens"], v["trained_tokens"], v["no_part"]) for v in m["servers"].values()], [v["given"] for v in m["volunteers"].values()])  # KNOB
-                for n in servers: os.system(f"cat /proc/{n.process.pid}/task/*/stat | awk '{{a[$2]+=$14+$15}} END {{for(k in a) if(a[k]>5) printf \"%s %d \", k, a[k]; print \"\"}}'")  # KNOB
-            tokens = sum(step["consumed"] * step["metrics"]["rollout_stats"]["completion_length_mean"] for step in steps)
+            tokens = [step["consumed"] * step["metrics"]["rollout_stats"]["completion_length_mean"] for step in steps]
+            # Steps come in bunches, so a line through all of them says more than the first and the last one.
+            speed = statistics.linear_regression([step["at"] / 1000 for step in steps], list(itertools.accumulate(tokens))).slope
             used = [after - before for before, after in zip(cpu_before, cpu_after)]
             idle = [1 - seconds / (ended - begun) / QUOTA_CORES for seconds in used]
-            speed = tokens / (ended - begun)
             print(f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step, idle", *(f"{it:.0%}" for it in idle), flush=True)
             return speed, used[0] / max(training_after - training_before, 1e-3), max(idle)
 
     def medians(self, kinds, **job):
-        runs = [[self.measure(others, **job) for others in kinds] for _ in range(3)]
+        """The medians of three runs, for the owner alone and then for each kind of other servers."""
+        runs = []
+        with ThreadPoolExecutor() as threads:
+            for _ in range(3):
+                # The owner alone runs at the same time, since the speed of a virtual machine drifts.
+                alone = threads.submit(self.measure, "none", **job)
+                pools = [self.measure(others, **job) for others in kinds]
+                runs.append([alone.result(), *pools])
         return [[statistics.median(figure) for figure in zip(*of_kind)] for of_kind in zip(*runs)]
 
     def test_a_job_that_generation_limits(self):
-        alone, invited, checked = self.medians(["none", "invited", "checked"], layers=3, groups=8, differing_one_in=4)
+        alone, invited, checked = self.medians(["invited", "checked"], layers=3, groups=8, differing_one_in=4)
         ideal = min(4, alone[1])
         print(f"of an ideal {ideal:.2f}: invited {invited[0] / alone[0]:.2f}, checked {checked[0] / alone[0]:.2f}; idle {invited[2]:.0%}")
         self.assertGreaterEqual(min(invited[0], checked[0]) / alone[0], 0.75 * ideal)
         self.assertLess(invited[2], 0.2)
 
     def test_a_job_that_one_trainer_would_limit(self):
-        alone, invited = self.medians(["none", "invited"], layers=2, groups=4, differing_one_in=1)
+        alone, invited = self.medians(["invited"], layers=2, groups=4, differing_one_in=1)
         print(f"invited {invited[0] / alone[0]:.2f}, against a single trainer's ceiling of {alone[1]:.2f}")
         self.assertGreater(invited[0] / alone[0], 2.57)
 

@@ -40,7 +40,8 @@ const LIMIT_LEASES: u32 = 2;
 /// Starts the node's agents in its scope; they end with it.
 pub(crate) fn start(core: &Arc<NodeCore>, node: NodeIx, slots: usize, job: Arc<Job>, recorder: &Recorder) {
     let client = Client::new(core.clone(), ClientConfig { trusts_strangers: true, ..ClientConfig::default() });
-    drop(spawn(super::watcher::watch_clients_state(client.clone(), recorder.clone())));
+    let watched = client.clone();
+    drop(spawn(super::watcher::watch_state("client", move || Some(format!("{watched:?}")), recorder.clone())));
     let runner = Runner { client, node, slots, job, recorder: recorder.clone(), running: BTreeMap::new() };
     drop(spawn(runner.run()));
 }

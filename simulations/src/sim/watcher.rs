@@ -3,7 +3,6 @@
 use super::recorder::Recorder;
 use crate::event::{Event, Gauge, NodeIx};
 use starling_core::NodeCore;
-use starling_core::client::Client;
 use starling_core::runtime::spawn;
 use starling_protocol::ModelName;
 use starling_protocol::control::JobEnd;
@@ -16,8 +15,10 @@ use tokio::time::{Instant, sleep};
 const GROUPS_BEAT: Duration = Duration::from_millis(100);
 /// How often queues, tables and waits are checked.
 const BOOKS_BEAT: Duration = Duration::from_secs(1);
-/// How often the size of a leader's or a client's whole state is measured.
-const STATE_BEAT: Duration = Duration::from_secs(1000);
+/// The shortest time between two measurements of a leader's or a client's whole state.
+const STATE_BEAT: Duration = Duration::from_secs(40);
+/// Each value of the state adds to that time, since printing millions of tokens would slow the simulation down.
+const STATE_BEAT_PER_VALUE: Duration = Duration::from_millis(2);
 /// Most node records that membership may keep.
 const RECORDS_MAX: u64 = 20_000;
 
@@ -25,23 +26,19 @@ const RECORDS_MAX: u64 = 20_000;
 pub(crate) fn start(core: &Arc<NodeCore>, node: NodeIx, recorder: &Recorder) {
     drop(spawn(watch_groups(core.clone(), node, recorder.clone())));
     drop(spawn(watch_books(core.clone(), node, recorder.clone())));
-    drop(spawn(watch_leaders_state(core.clone(), recorder.clone())));
+    let core = core.clone();
+    let dump = move || core.leader(core.groups().models().first()?)?.dump_state();
+    drop(spawn(watch_state("leader", dump, recorder.clone())));
 }
 
-async fn watch_leaders_state(core: Arc<NodeCore>, recorder: Recorder) {
+/// Counts the values in a state as `Debug` prints it. That covers every collection, also one that is added later.
+pub(super) async fn watch_state(of: &'static str, dump: impl Fn() -> Option<String>, recorder: Recorder) {
     loop {
         sleep(STATE_BEAT).await;
-        for dump in core.groups().models().iter().filter_map(|model| core.leader(model)?.dump_state()) {
-            recorder.meter(|meter, _| meter.note_state("leader", &dump));
+        if let Some(values) = dump().map(|text| text.matches(',').count()) {
+            recorder.meter(|meter, _| meter.state_sizes.entry(of).or_default().push(values));
+            sleep(STATE_BEAT_PER_VALUE.mul_f64(values as f64)).await;
         }
-    }
-}
-
-pub(super) async fn watch_clients_state(client: Client, recorder: Recorder) {
-    loop {
-        sleep(STATE_BEAT).await;
-        let dump = format!("{client:?}");
-        recorder.meter(|meter, _| meter.note_state("client", &dump));
     }
 }
 

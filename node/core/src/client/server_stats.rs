@@ -122,7 +122,14 @@ impl ServerStats {
 
     /// Notes a report of [`Delay::SharedDevice`], which came while the model is at `model_version`.
     pub(super) fn note_shared_device(&self, server: NodeId, model_version: PolicyVersion) {
-        self.update(server, |measured| measured.shared_device = Some((Instant::now(), model_version)));
+        let now = Instant::now();
+        self.update(server, |measured| {
+            measured.shared_device = Some((now, model_version));
+            // The completion will probably leave without a token. The server must not look slow or outdated for that, or it
+            // would get no work after its training either.
+            measured.speed.excuse_silence(now);
+            measured.version = measured.version.max(model_version);
+        });
     }
 
     /// The state of a server now, while the model is at `model_version`.
@@ -314,6 +321,18 @@ mod tests {
         assert!(stats.snapshot(candidate(0), FIRST).is_out_of_credit);
         drop(streams);
         assert!(!stats.snapshot(candidate(0), FIRST).is_out_of_credit);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_server_that_has_only_reported_its_training_is_tried_again_after_it() {
+        let stats = ServerStats::default();
+        let stream = stats.count_stream(candidate(0).server);
+        tokio::time::sleep(Duration::from_secs(2)).await;
+        stats.note_shared_device(stream.server(), PolicyVersion(7));
+        drop(stream);
+        assert!(stats.snapshot(candidate(0), PolicyVersion(7)).shares_device);
+        let after = stats.snapshot(candidate(0), PolicyVersion(8));
+        assert!(!after.shares_device && after.speed.is_unknown() && after.version_steps == 7);
     }
 
     #[tokio::test(start_paused = true)]

@@ -60,6 +60,13 @@ impl Speed {
         }
     }
 
+    /// Makes a server unmeasured again if only its silence was measured.
+    pub(super) fn excuse_silence(&mut self, now: Instant) {
+        if self.tokens < 1.0 {
+            *self = Self { open: self.open, updated: Some(now), ..Self::default() };
+        }
+    }
+
     pub(super) fn note_tokens(&mut self, now: Instant, count: usize) {
         self.advance(now);
         // The first tokens after a hold took an unknown time.
