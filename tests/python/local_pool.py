@@ -32,7 +32,9 @@ class Node:
 
     def start(self):
         with self.data.with_suffix(".log").open("a") as log:
-            self.process = subprocess.Popen([*self.command, *self.words, "--stop-on-stdin-eof"], stdin=subprocess.PIPE, stdout=log, stderr=log)
+            self.process = subprocess.Popen(
+                [*self.command, *self.words, "--stop-on-stdin-eof"], stdin=subprocess.PIPE, stdout=log, stderr=log
+            )
         self.id = until(f"the node of {log.name}", lambda: self.get("status"), 60)["node"]
 
     def kill(self):

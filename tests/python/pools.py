@@ -111,7 +111,8 @@ class Speed(unittest.TestCase):
             servers = [owner, *(pool.server(invited=others == "invited") for _ in range(0 if others == "none" else 3))]
             write_random_model(pool.root / "model", layers)
             job = f"""name = 'speed'\nsteps = 10000\ngroups_per_step = {groups}\ngroup_size = 4\nstaleness_max = 4\nstrangers = 'checked'
-                sampling.max_tokens = 480\ntrainer = {{ lora.rank = 8, learning_rate = 1e-6 }}\nmodel = {{ name = '{MODEL}', path = 'model' }}\n{TASKS}"""
+                sampling.max_tokens = 480\ntrainer = {{ lora.rank = 8, learning_rate = 1e-6 }}
+                model = {{ name = '{MODEL}', path = 'model' }}\n{TASKS}"""
             pool.submit(job, tasks(differing_one_in))
             until("all servers", lambda: all(server.get("status")["serving"] for server in servers))
             for server in servers:
@@ -132,7 +133,11 @@ class Speed(unittest.TestCase):
             speed = statistics.linear_regression([step["at"] / 1000 for step in steps], list(itertools.accumulate(tokens))).slope
             used = [after - before for before, after in zip(cpu_before, cpu_after)]
             idle = [1 - seconds / (ended - begun) / QUOTA_CORES for seconds in used]
-            print(f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step, idle", *(f"{it:.0%}" for it in idle), flush=True)
+            print(
+                f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step, idle",
+                *(f"{it:.0%}" for it in idle),
+                flush=True,
+            )
             return speed, used[0] / max(training_after - training_before, 1e-3), max(idle)
 
     def medians(self, kinds, **job):
@@ -176,7 +181,7 @@ class SharedSteps(unittest.TestCase):
                 owner.reach(version + 1)
                 steps = owner.steps(version)
                 factor = alone_ms / statistics.mean(step["metrics"]["train_ms"] for step in steps)
-                print(f"{name}: {steps[0]['metrics']['tokens']} tokens, {factor:.2f} times as fast, {contributed_share(steps):.0%} contributed")
+                print(f"{name}: {steps[0]['metrics']['tokens']} tokens, {factor:.2f} times, {contributed_share(steps):.0%} contributed")
                 return factor, contributed_share(steps)
 
             friend = pool.server()
@@ -219,7 +224,7 @@ class SharedSteps(unittest.TestCase):
             self.assertEqual(contributed_share([first]), 0)
             errors = [abs(step["metrics"][name] / first["metrics"][name] - 1) for step in steps for name in ("grad_norm", "loss")]
             failed = sum(any(share["no_part"] == "failed" for share in step["metrics"]["servers"].values()) for step in steps)
-            print(f"{len(steps)} steps, {failed} name a failed server, {contributed_share(steps):.0%} contributed, largest error {max(errors):.1e}")
+            print(f"{len(steps)} steps, {failed} with failures, {contributed_share(steps):.0%} contributed, error {max(errors):.1e}")
             self.assertLess(max(errors), 0.005)
             self.assertEqual({step["metrics"]["trained_tokens"] for step in steps}, {first["metrics"]["trained_tokens"]})
             self.assertFalse(any("the step failed" in log.read_text() for log in pool.root.glob("*.log")))
@@ -228,7 +233,9 @@ class SharedSteps(unittest.TestCase):
         def gain(servers, steps, groups, rank):
             job = (REPOSITORY / "examples/demo.toml").read_text().replace("../tasks", str(REPOSITORY / "tasks"))
             job = job.replace('"starling-byte"', f'"{MODEL}"').replace("steps = 70", f"steps = {steps}").replace("= 48", f"= {groups}")
-            job = job.replace("learning_rate = 2e-4", f"learning_rate = 1e-3\nlora.rank = {rank}").replace("samples = 256", "samples = 1024")
+            job = job.replace("learning_rate = 2e-4", f"learning_rate = 1e-3\nlora.rank = {rank}").replace(
+                "samples = 256", "samples = 1024"
+            )
             with Pool() as pool:
                 # On a whole core these steps take less than a second, and would not be shared.
                 for _ in range(servers):
@@ -238,7 +245,7 @@ class SharedSteps(unittest.TestCase):
                 ended = until("the job's end", lambda: [job for job in pool.nodes[0].model()["jobs"] if job["end"]], 3600)[0]
                 before, after = (statistics.mean(score["mean"] for score in it["scores"].values()) for it in ended["evaluations"])
                 share = contributed_share(pool.nodes[0].steps())
-                print(f"{servers} servers, rank {rank}, {steps} steps of {groups} groups: {before:.3f} to {after:.3f}, {share:.0%} contributed")
+                print(f"{servers} servers, rank {rank}, {steps} x {groups} groups: {before:.3f} to {after:.3f}, {share:.0%} contributed")
                 return after - before, share
 
         shared, share = gain(3, 40, 48, 16)
