@@ -136,8 +136,8 @@ class Training(Case):
 
         def agent(episode):
             episode.chat(ROWS[0]["prompt"], max_tokens=2)
-            # In a trial the volunteer gets the episodes whose seed is a multiple of ten, and only these have an advantage.
-            return episode.seed % 10 == 0
+            # In a trial the volunteer gets the episodes whose seed is a multiple of four, and only these have an advantage.
+            return episode.seed % 4 == 0
 
         keys = {"steps": 500, "group_size": 8, "staleness_max": 0, "strangers": "checked", "data": owner.data, "node_options": []}
         loss = {"loss": "-advantage * exp(logp - old_logp) * exp(logp - sampler_logp)"}

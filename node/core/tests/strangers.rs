@@ -465,7 +465,7 @@ async fn a_volunteer_on_trial_gets_the_plain_calls_of_some_episodes_and_no_lease
         training.begun(STRANGER) > before
     };
     let episodes = training.claim(&client, 32).await.assignments;
-    let (tried, others): (Vec<_>, Vec<_>) = episodes.iter().partition(|a| a.seed % 10 == 0);
+    let (tried, others): (Vec<_>, Vec<_>) = episodes.iter().partition(|a| a.seed % 4 == 0);
     let plain = request(Some(tried[0]), 0, 4);
     assert!(is_asked(plain.clone()).await && !is_asked(request(Some(others[0]), 0, 4)).await);
     for uncheckable in [
@@ -493,7 +493,7 @@ async fn a_volunteer_on_trial_that_makes_agents_fail_is_suspended_and_the_agent_
     world.until("it is on trial", 60 * SECOND, |w| on_trial(w) == [id(STRANGER)]).await;
     let client = Client::new(core.clone(), ClientConfig { trusts_strangers: true, ..ClientConfig::default() });
     let episodes = training.claim(&client, 32).await.assignments;
-    let tried = episodes.iter().find(|a| a.seed % 10 == 0).unwrap();
+    let tried = episodes.iter().find(|a| a.seed % 4 == 0).unwrap();
     assert_eq!(training.answer(&client, request(Some(tried), 0, 4)).await, Ok(4));
     for _ in 0..20 {
         world.as_node(id(99), client.agent_failed(tried.episode, AgentFailure::Error, "exit code 1".into())).await;

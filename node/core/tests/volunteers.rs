@@ -43,7 +43,7 @@ impl Trial {
         let listed = || core.models().get(&model()).and_then(|it| it.volunteers).unwrap_or_default();
         training.world.until("it is on trial", 60 * SECOND, |_| listed().on_trial == [id(STRANGER)]).await;
         let client = Client::new(core, ClientConfig { trusts_strangers: true, ..ClientConfig::default() });
-        let episode = training.claim(&client, 32).await.assignments.into_iter().find(|it| it.seed % 10 == 0).unwrap();
+        let episode = training.claim(&client, 32).await.assignments.into_iter().find(|it| it.seed % 4 == 0).unwrap();
         Self { training, client, episode }
     }
 

@@ -120,9 +120,9 @@ fn settled(staleness_max: u32, work_s: f64, servers: u32) -> (u32, Option<Bottle
 #[test]
 fn the_depth_grows_only_as_far_as_it_makes_steps_quicker() {
     assert_eq!(settled(8, 5.0, 100), (1, Some(Bottleneck::Training)));
-    // Five suffice, and the ledger tries one less every few steps.
+    // Five suffice. The depth can rise once more before a rise takes effect, and falls for a try now and then.
     let many_servers = settled(8, 45.0, 100);
-    assert!(matches!(many_servers, (4..=5, Some(Bottleneck::Training))), "{many_servers:?}");
+    assert!(matches!(many_servers, (4..=6, Some(Bottleneck::Training))), "{many_servers:?}");
     assert_eq!(settled(2, 45.0, 100).0, 2);
     let one_server = settled(8, 45.0, 1);
     assert!(matches!(one_server, (..=2, Some(Bottleneck::Generation))), "{one_server:?}");

@@ -42,7 +42,7 @@ impl<'a> Episode<'a> {
     }
 
     fn goes_to_volunteer_on_trial(&self) -> bool {
-        self.begun["seed"].as_u64().is_some_and(|seed| seed % 10 == 0)
+        self.begun["seed"].as_u64().is_some_and(|seed| seed % 4 == 0)
     }
 
     fn text(&self, field: &str) -> &str {

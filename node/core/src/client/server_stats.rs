@@ -20,10 +20,7 @@ const HOLD_VALID_FOR: Duration = Duration::from_secs(5);
 const SHARED_DEVICE_VALID_FOR: Duration = Duration::from_secs(1);
 /// Each open stream takes so many tokens of a volunteer's credit in advance, or a burst of requests would exceed it.
 const RESERVED_TOKENS: u32 = 128;
-/// The largest share of the recent completions that one unchecked, untrusted server gets. A liar computes nothing, so
-/// speed alone would give it all of them.
-const LIMITED_SHARE: f64 = 0.75;
-/// That share is taken over about so many completions.
+/// A server's share of the recent attempts is taken over about so many.
 const SHARE_WINDOW: f64 = 32.0;
 /// Servers come and go, so the measurements of one that was not used for this long are dropped (I11).
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(600);
@@ -74,21 +71,14 @@ pub(super) struct Candidate {
     pub(super) credit: Option<u64>,
     /// Of the completion that is being routed.
     pub(super) max_tokens: u32,
-    /// See [`LIMITED_SHARE`].
-    pub(super) has_limited_share: bool,
+    /// The share of this node's recent attempts at which it gets no more, if it has such a limit.
+    pub(super) share_max: Option<f64>,
 }
 
 impl Candidate {
     /// A server against which nothing counts.
     pub(super) fn new(server: NodeId) -> Self {
-        Self {
-            server,
-            failures: 0,
-            version: PolicyVersion::default(),
-            credit: None,
-            max_tokens: 0,
-            has_limited_share: false,
-        }
+        Self { server, failures: 0, version: PolicyVersion::default(), credit: None, max_tokens: 0, share_max: None }
     }
 }
 
@@ -147,7 +137,7 @@ impl ServerStats {
             is_loading: hold.is_some_and(|hold| hold.reason == Delay::Loading),
             training_for: hold.and(measured.training_since).map(|since| now - since),
             is_out_of_credit: candidate.credit.is_some_and(|credit| received + reserved >= credit)
-                || (candidate.has_limited_share && measured.share >= LIMITED_SHARE),
+                || candidate.share_max.is_some_and(|share_max| measured.share >= share_max),
             speed: measured.speed,
             former_token_s: measured.former_token_s,
             prefill: measured.prefill,

@@ -28,6 +28,11 @@ const EXPECTED_TOKENS_MIN: usize = 32;
 const PROBING_MOVES_MAX: usize = 2;
 /// In a shared step all servers may train, and a completion must not go from one to the next for ever.
 const REDIRECTIONS_MAX: u32 = 2;
+/// The largest share of the recent completions that one unchecked, untrusted server gets. A liar computes nothing, so
+/// speed alone would give it all of them.
+const UNCHECKED_SHARE_MAX: f64 = 0.75;
+/// Running completions move to it only below this share, or it would get those of the other servers after all.
+const UNCHECKED_MOVE_SHARE_MAX: f64 = 0.5;
 
 /// A server that was chosen for an attempt.
 pub(super) struct Target {
@@ -200,6 +205,8 @@ impl Generation {
     fn candidates(&self, permitted: &PermittedServers) -> Vec<ServerSnapshot> {
         let versions = self.inner.core.models().versions_of(&self.request.model);
         let model_version = self.inner.newest_version(&self.request);
+        let share_max =
+            if self.state.attempts().next().is_some() { UNCHECKED_MOVE_SHARE_MAX } else { UNCHECKED_SHARE_MAX };
         let snapshot = |&server: &NodeId| {
             let candidate = Candidate {
                 server,
@@ -207,7 +214,7 @@ impl Generation {
                 version: versions.get(&server).copied().unwrap_or_default(),
                 credit: permitted.volunteers.as_ref().and_then(|volunteers| volunteers.credit_of(server)),
                 max_tokens: self.request.max_tokens,
-                has_limited_share: permitted.with_limited_share.contains(&server),
+                share_max: permitted.with_limited_share.contains(&server).then_some(share_max),
             };
             self.stats.snapshot(candidate, model_version)
         };
