@@ -79,7 +79,7 @@ fn shared_steps_have_every_part_once_on_many_seeds() {
 
 #[test]
 fn an_unchecked_server_that_answers_instantly_leaves_a_share_to_the_owner() {
-    let text = small_pool(&[1000.0], 100, "").replace("'checked'", "'trusted'");
+    let text = small_pool(&[1000.0], 300, "").replace("'checked'", "'trusted'");
     let sampled = outcome(&text, 1).throughput.unwrap().sampled;
     let share = sampled[&NodeIx(1)] as f64 / sampled.values().sum::<u64>() as f64;
     assert!((0.5..0.85).contains(&share), "{share}");
