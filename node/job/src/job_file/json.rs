@@ -3,7 +3,9 @@
 use super::JobFile;
 use crate::error::KeyError;
 use anyhow::Context;
+use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// No TOML document begins with a brace.
 pub(super) fn is_json(text: &str) -> bool {
@@ -13,11 +15,59 @@ pub(super) fn is_json(text: &str) -> bool {
 /// Reads the job. Its errors name the path of a key, because nobody looks for a line in a generated file.
 pub(super) fn parse(text: &str) -> anyhow::Result<JobFile> {
     let mut job: Value = serde_json::from_str(text).context("expected a job in JSON, as the file begins with `{`")?;
+    let _: UniqueKeys =
+        serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(text)).map_err(with_key)?;
     remove_nulls(&mut job);
-    serde_path_to_error::deserialize(job).map_err(|error| match error.path().iter().next() {
-        Some(_) => KeyError { field: error.path().to_string(), problem: error.into_inner().to_string() }.into(),
-        None => anyhow::Error::new(error.into_inner()),
-    })
+    serde_path_to_error::deserialize(job).map_err(with_key)
+}
+
+fn with_key(error: serde_path_to_error::Error<serde_json::Error>) -> anyhow::Error {
+    if error.path().iter().next().is_none() {
+        return anyhow::Error::new(error.into_inner());
+    }
+    KeyError { field: error.path().to_string(), problem: error.into_inner().to_string() }.into()
+}
+
+/// Any JSON in which no object has a key twice. [`Value`] would silently keep the last of the two settings.
+struct UniqueKeys;
+
+impl<'de> Deserialize<'de> for UniqueKeys {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer.deserialize_any(Self)
+    }
+}
+
+macro_rules! accept_scalars {
+    ($($method:ident($($scalar:ty)?)),*) => {
+        $(fn $method<E: de::Error>(self $(, _: $scalar)?) -> Result<Self, E> {
+            Ok(Self)
+        })*
+    };
+}
+
+impl<'de> Visitor<'de> for UniqueKeys {
+    type Value = Self;
+
+    fn expecting(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        formatter.write_str("JSON")
+    }
+
+    accept_scalars!(visit_unit(), visit_bool(bool), visit_i64(i64), visit_u64(u64), visit_f64(f64), visit_str(&str));
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Self, A::Error> {
+        while items.next_element::<Self>()?.is_some() {}
+        Ok(Self)
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Self, A::Error> {
+        let mut keys = BTreeSet::new();
+        while let Some((key, _)) = entries.next_entry::<String, Self>()? {
+            if let Some(key) = keys.replace(key) {
+                return Err(de::Error::custom(format!("expected each key once, got `{key}` twice")));
+            }
+        }
+        Ok(Self)
+    }
 }
 
 /// A key with the value `null` keeps its default.
@@ -69,6 +119,14 @@ mod tests {
         let [of_toml, of_json] = [toml, &json.to_string()].map(|text| format!("{:?}", JobFile::parse(text).unwrap()));
         assert_eq!(of_toml, of_json);
         assert_eq!(JobFile::parse(&job_with(json!({ "seed": u64::MAX }))).unwrap().seed, u64::MAX);
+    }
+
+    #[test]
+    fn a_repeated_key_is_refused_as_in_toml() {
+        for (from, to) in [(r#""steps":1"#, r#""steps":1,"steps":2"#), (r#""name":"t""#, r#""name":"t","name":"u""#)] {
+            let error = JobFile::parse(&job_with(json!({})).replace(from, to)).unwrap_err();
+            assert!(format!("{error:#}").contains("expected each key once"), "{error:#}");
+        }
     }
 
     #[tokio::test]
