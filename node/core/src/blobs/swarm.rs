@@ -23,6 +23,8 @@ use tokio::time::{Instant, sleep};
 
 /// With fewer chunks, the offers would take longer than they save.
 const CHUNKS_MIN: usize = 4;
+/// Even fewer chunks are traded if the leader would otherwise send so many to all servers together.
+const CHUNKS_OF_ALL_MIN: usize = 24;
 /// Peers that a server trades with, and those among them that it asks at a time.
 const PEERS_MAX: usize = 16;
 const LANES: usize = 4;
@@ -39,6 +41,13 @@ const CHUNK_LIMIT: Duration = Duration::from_secs(60);
 pub(crate) struct Swarm {
     pub(crate) leader: NodeId,
     pub(crate) peers: Vec<NodeId>,
+}
+
+impl Swarm {
+    /// A single chunk may have only a few bytes, so it is never traded.
+    fn is_worth_trading(&self, chunks: usize) -> bool {
+        chunks >= CHUNKS_MIN || (chunks > 1 && chunks * self.peers.len() >= CHUNKS_OF_ALL_MIN)
+    }
 }
 
 struct Wanted {
@@ -90,7 +99,8 @@ impl Blobs {
     /// Fetches from the swarm what it has of `files`. `sources` are those of the ordinary transfer, which waits meanwhile.
     pub(super) async fn share_files(&self, files: Vec<Manifest>, sources: &[NodeId], fetching: &Fetching) {
         let files: BTreeMap<Hash, Manifest> = files.into_iter().map(|file| (file.hash, file)).collect();
-        if self.swarm.is_none() || files.values().map(|file| file.chunks.len()).sum::<usize>() < CHUNKS_MIN {
+        let chunks = files.values().map(|file| file.chunks.len()).sum();
+        if !self.swarm.as_ref().is_some_and(|swarm| swarm.is_worth_trading(chunks)) {
             return;
         }
         let (mut alone, mut parts) = (Vec::new(), Vec::new());
@@ -114,7 +124,7 @@ impl Blobs {
             let new = Wanted { targets: Vec::new(), asked_at: None };
             wanted.entry((self.rank(&chunk.0), chunk)).or_insert(new).targets.push(target.clone());
         }
-        if wanted.len() < CHUNKS_MIN {
+        if !swarm.is_worth_trading(wanted.len()) {
             return false;
         }
         let mut peers = swarm.peers.clone();

@@ -43,9 +43,9 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
         message += &format!("; {}", share_of(share, quotes));
     }
     if let Some(Straggler { set, task, client, is_overdue }) = ledger.longest_straggler() {
-        let what = if is_overdue { "steps no longer wait for" } else { "the step waits for" };
+        let what = if is_overdue { "steps no longer wait for a long episode" } else { "the slowest episode is one" };
         let task = if quotes == Quotes::Shown { format!(" of task {set}/{task}") } else { String::new() };
-        message += &format!("; {what} a long episode{task} on client {}", client.short());
+        message += &format!("; {what}{task} on client {}", client.short());
         if is_overdue {
             message += " (the job's straggler_timeout_s sets how long they wait)";
         }
