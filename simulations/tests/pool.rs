@@ -6,6 +6,7 @@ use starling_simulations::event::{Event, NodeIx};
 use starling_simulations::scenario::{library, parse};
 use starling_simulations::throughput::{Loss, Throughput};
 use starling_simulations::{Outcome, run, run_all};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,6 +79,34 @@ fn shared_steps_have_every_part_once_on_many_seeds() {
 }
 
 #[test]
+fn a_broken_contributor_costs_no_step_and_the_status_gives_the_cause() {
+    let run_with = |device: &str, job: &str| {
+        let text = format!(
+            "name = 'broken'\nabout = 'A broken contributor.'\nduration_s = 300\nconverge_s = 200\nlongest_wait_s = 200\ndrawn_faults = false\n\
+             node = [{{ role = 'server' }}, {{ name = 'friend', role = 'server', device = 'broken' }}, {{ role = 'client', slots = 48 }},\n\
+             {{ name = 'volunteer', role = 'server', standing = 'stranger', device = 'fast' }}]\n\
+             device.default = {{ gpu_speed = 0.2, gpu_scale = 20 }}\ndevice.fast.gpu_speed = 8\n\
+             [device.broken]\ngpu_speed = 0.2\ngpu_scale = 20\n{device}\n\
+             [job]\nstrangers = 'checked'\ngroups_per_step = 6\ngroup_size = 2\nstaleness_max = 3\nturns = [1, 1]\n{job}\n\
+             lengths = {{ mean = 200, sigma = 0.1, max = 260 }}\nagent_crash = 0.0\nagent_hang = 0.0\nagent_fork = 0.0"
+        );
+        outcome(&text, 1)
+    };
+    let unshared_step_s = run_with("", "").throughput.unwrap().step_s;
+    for (fault, cause) in [("not_finite", "expected a finite value"), ("out_of_memory", "out of memory")] {
+        let outcome = run_with(&format!("contributor_fault = '{fault}'"), "adapter_mib = 1");
+        let notices = outcome.record.iter().filter_map(|(_, event)| match event {
+            Event::Waits { reason, .. } => Some(reason.as_ref()?.split_once("computes no parts")?.1),
+            _ => None,
+        });
+        let notices: BTreeSet<&str> = notices.collect();
+        assert!(notices.iter().any(|notice| notice.contains(cause)), "{fault}: {notices:?}");
+        let step_s = outcome.throughput.unwrap().step_s;
+        assert!(step_s <= 1.05 * unshared_step_s, "{fault}: {step_s} s against {unshared_step_s} s");
+    }
+}
+
+#[test]
 fn an_unchecked_server_that_answers_instantly_leaves_a_share_to_the_owner() {
     let text = small_pool(&[1000.0], 300, "").replace("'checked'", "'trusted'");
     let sampled = outcome(&text, 1).throughput.unwrap().sampled;
@@ -133,6 +162,14 @@ fn newcomers_get_the_weights_from_each_other_also_beside_false_offers() {
         let copies = outcome.traffic[0].bytes.values().sum::<u64>() as f64 / f64::from(32 << 20);
         assert!(copies <= 3.0, "the owner sent {copies} copies");
     }
+}
+
+#[test]
+fn many_servers_also_pass_small_weights_on_to_each_other() {
+    let text = library::text("newcomers").unwrap().replace("32768", "2560").replace("12207", "2400");
+    let copies = outcome(&text, 1).traffic[0].bytes.values().sum::<u64>() as f64 / f64::from(2560 << 10);
+    eprintln!("the owner sent {copies:.1} copies to 16 servers");
+    assert!(copies <= 8.0);
 }
 
 #[test]

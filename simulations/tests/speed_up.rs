@@ -96,6 +96,8 @@ fn pools_reach_their_targets_on_three_seeds() {
         (pool(7, 0, 4, 512, 7200), 5.5),
         (pool(7, 56, 16, 128, 3000), 3.7),
         (pool(7, 56, 4, 128, 2600), 5.5),
+        // A larger batch also helps the owner alone, which the pools must not be credited with.
+        (pool(0, 0, 4, 512, 36_000), 1.0),
     ];
     let of_seeds = [1, 2, 3].map(|seed| targets.map(|(pool, _)| pool.episodes_per_hour(seed)));
     let mean = |row: usize| of_seeds.iter().map(|rates| rates[row]).sum::<f64>() / 3.0;
@@ -103,4 +105,5 @@ fn pools_reach_their_targets_on_three_seeds() {
         eprintln!("{pool:?}: {:.0} episodes an hour, {:.2} times, expected {target}", mean(row), mean(row) / mean(0));
     }
     assert!(targets.iter().enumerate().all(|(row, (_, target))| mean(row) >= target * mean(0)));
+    assert!(mean(1) >= 10.0 * mean(8), "the largest pool against the owner with the same settings");
 }

@@ -199,6 +199,18 @@ pub struct Device {
     /// Divides a GPU's KV cache and the time of its turns, for a scenario whose episodes are so many times shorter than
     /// the real ones that they stand for.
     pub gpu_scale: Option<NonZeroU32>,
+    /// Set if it fails whenever it contributes to another server's step.
+    pub contributor_fault: Option<ContributorFault>,
+}
+
+/// How a device fails in a shared step.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum ContributorFault {
+    /// Its trainer is lost after its first part.
+    OutOfMemory,
+    /// It sends a sum that is not finite.
+    NotFinite,
 }
 
 /// Episodes whose lengths are log-normal. The task and the seed each make half of the variance.
@@ -247,6 +259,7 @@ impl Default for Device {
             external: None,
             gpu_speed: None,
             gpu_scale: None,
+            contributor_fault: None,
         }
     }
 }

@@ -6,6 +6,7 @@
 use super::checks::Checker;
 use super::compute::{SimTrainer, hash_of_weights};
 use crate::event::Event;
+use crate::scenario::ContributorFault;
 use starling_compute::train::batch::BatchSize;
 use starling_compute::train::shared::{self, GradientSum, PartReport, SharedWork, Work};
 use starling_compute::{ComputeError, ModelWeights, Sample, SharingTrainer, StepInput, Stepped, TrainError};
@@ -24,15 +25,20 @@ struct Gradient {
     samples: Vec<Hash>,
     trained_tokens: usize,
     is_poisoned: bool,
+    is_nan: bool,
     outdated_sums: usize,
 }
 
 impl Gradient {
-    fn add(&mut self, mut other: Self) {
+    fn add(&mut self, mut other: Self) -> Result<(), TrainError> {
+        if other.is_nan {
+            return Err(TrainError::NonFinite { what: "sum of gradients", got: f64::NAN });
+        }
         self.outdated_sums += usize::from(self.weights != other.weights);
         self.samples.append(&mut other.samples);
         self.trained_tokens += other.trained_tokens;
         self.is_poisoned |= other.is_poisoned;
+        Ok(())
     }
 }
 
@@ -84,9 +90,9 @@ impl SimTrainer {
                     drop(done.send(self.add_part(&mut gradient, &samples, add).await?));
                 }
                 Work::Sum { sum, added } => {
-                    gradient
-                        .add(decode("sum", &sum.0[0], usize::MAX).map_err(|why| ComputeError::External(why.into()))?);
-                    drop(added.send(Ok(())));
+                    let other =
+                        decode("sum", &sum.0[0], usize::MAX).map_err(|why| ComputeError::External(why.into()))?;
+                    drop(added.send(gradient.add(other)));
                 }
                 Work::End(of_parts) => break total.add(&of_parts),
             }
@@ -110,9 +116,14 @@ impl SimTrainer {
     async fn sum_parts(self, mut work: SharedWork) -> Result<GradientSum, ComputeError> {
         let (planned, config) = (work.planned, self.inner.lock().checker.config.clone());
         let mut gradient = self.begin_turn().await;
+        let fault = self.compute.device.contributor_fault;
+        gradient.is_nan = fault == Some(ContributorFault::NotFinite);
         while let Work::Part { samples, done } = work.queue.recv().await.ok_or_else(|| failed(TrainError::Stopped))? {
             let add = |model: &mut Checker| shared::add_contributed_part(model, &config, planned, &samples);
             drop(done.send(self.add_part(&mut gradient, &samples, add).await?));
+            if fault == Some(ContributorFault::OutOfMemory) {
+                return Err(failed(TrainError::Lost { why: "out of memory".into() }));
+            }
         }
         let stand_ins = (0..self.compute.adapter_mib).map(|_| vec![0; STAND_IN_LEN_BYTES]);
         Ok(GradientSum(std::iter::once(encode(&gradient)).chain(stand_ins).collect()))
