@@ -136,7 +136,7 @@ impl Team {
         let are_servers_idle = newest.servers_idle_share > SERVERS_IDLE_ABOVE;
         let recruit_below = if are_servers_idle { RECRUIT_IDLE_BELOW } else { RECRUIT_BELOW };
         let release_above = if are_servers_idle { RELEASE_IDLE_ABOVE } else { RELEASE_ABOVE };
-        if waiting_share > release_above || self.are_steps_short() {
+        if waiting_share.min(self.waiting_share_without_slowest()) > release_above || self.are_steps_short() {
             let recruited = self.members.values_mut().filter(|member| member.rests_until.is_none());
             if let Some(slowest) = recruited.max_by(|a, b| slowness(&a.pace).total_cmp(&slowness(&b.pace))) {
                 (slowest.rests_until, slowest.no_part) = (Some(steps), Some(NoPart::NotNeeded));
@@ -144,6 +144,19 @@ impl Team {
         } else if waiting_share < recruit_below && self.contributors().count() < CONTRIBUTORS_MAX {
             self.recruit(candidates, newest.published_s);
         }
+    }
+
+    /// The share of the recent steps that the leader would have waited with the present team less its slowest contributor.
+    /// The measured share is mostly that of larger teams, so by itself it would release one server after the other until
+    /// none is left.
+    fn waiting_share_without_slowest(&self) -> f64 {
+        let mut paces: Vec<Pace> = self.contributors().map(|(_, pace)| pace).collect();
+        paces.sort_by(|a, b| slowness(a).total_cmp(&slowness(b)));
+        paces.pop();
+        paces.push(self.own_pace());
+        let cost_per_s: f64 = paces.iter().map(|pace| slowness(pace).recip()).sum();
+        let work_s: f64 = self.recent.iter().map(|step| step.cost / cost_per_s + step.published_s).sum();
+        1.0 - work_s / self.recent.iter().map(|step| step.waited_s + step.worked_s).sum::<f64>()
     }
 
     fn recruit(&mut self, candidates: &[Candidate], transfer_s: f64) {
@@ -233,6 +246,24 @@ mod tests {
         assert_eq!(team.no_part(servers[0].server), Some(NoPart::NotNeeded));
         assert_eq!(after(&mut Team::default(), 50, (0.0, 10.0), &candidates(&[1.0; 30])).len(), CONTRIBUTORS_MAX);
         assert_eq!(after(&mut Team::default(), 50, (0.0, 0.9), &servers), [0; 0]);
+    }
+
+    #[test]
+    fn the_team_settles_at_a_size_that_keeps_up_with_the_samplers() {
+        let mut team = Team::default();
+        let mut sizes = Vec::new();
+        for _ in 0..60 {
+            // A batch is sampled in 32 s, and one server would train on it for 64 s.
+            let size = team.contributors().count();
+            let worked_s = 64.0 / (size + 1) as f64;
+            let own = Throughput { cost: worked_s, seconds: worked_s };
+            let waited_s = (32.0 - worked_s).max(0.0);
+            let step = StepTimes { waited_s, worked_s, published_s: 0.0, cost: 64.0, own, servers_idle_share: 0.0 };
+            team.note_step(step, &BTreeMap::new());
+            team.adjust(&candidates(&[1.0; 7]));
+            sizes.push(size);
+        }
+        assert_eq!(sizes[20..], [2; 40]);
     }
 
     #[test]
