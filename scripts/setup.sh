@@ -9,7 +9,7 @@ target="${CARGO_TARGET_DIR:-target}"
 # What the first build of the program takes; docs/internals/development.md says how it was measured.
 disk_mib=4096
 memory_mib=3072
-cpu_minutes=40
+cpu_minutes=50
 
 refuse() {
   echo "setup: $*" >&2
@@ -94,5 +94,5 @@ if [ ! -e "$target/release/starling" ]; then
 else
   compile="compiles what has changed"
 fi
-[ "${1:-}" != --demo ] || echo "make demo $compile, and then trains for up to 5 minutes."
+[ "${1:-}" != --demo ] || echo "make demo $compile, and then trains for about 5 minutes."
 scripts/rocksdb.sh

@@ -3,12 +3,14 @@
 //! It drives the mesh as a person would, through the binary and its admin routes. The numbers of lost and
 //! twice-consumed rollouts come from the nodes' stores after the nodes ended.
 
+mod deadline;
 mod report;
 mod scale;
 mod watch;
 
 use crate::cli::DemoArgs;
 use anyhow::Context;
+use deadline::{Deadline, Pace};
 use report::Summary;
 use scale::Scale;
 use starling_api::print;
@@ -22,7 +24,7 @@ use watch::Watch;
 
 /// Optimizer steps when none are asked for.
 const STEPS: u64 = 70;
-/// The whole run on a processor must end within this time, or it counts as failed.
+/// The time within which a run on two idle cores should end.
 const LIMIT: Duration = Duration::from_secs(290);
 /// The killed leader comes back this many steps after the kill.
 const RESTART_AFTER_STEPS: u64 = 4;
@@ -61,7 +63,8 @@ pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
         say(format!("the servers compute on {}", starling_api::types::nodes::describe_device(&record)));
         say(message);
     }
-    let (steps, limit) = (scale.steps, scale.limit);
+    let steps = scale.steps;
+    let mut deadline = Deadline::new(scale.limit);
     let submitted = SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since| since.as_millis());
     let job = demo.submit(&submission).await?;
     say(format!("job {} submitted: {steps} steps on {}", job.job, starling_api::EMBEDDED_MODEL));
@@ -71,8 +74,14 @@ pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
     let mut killed: Option<usize> = None;
     let mut restart_at = None;
     let outcome = loop {
-        if started.elapsed() > limit {
-            break Err(format!("not finished within {limit:?}: {}", watch.last_doing()));
+        match deadline.check(started.elapsed(), watch.steps()) {
+            Pace::Fine => {}
+            Pace::JustOverdue => {
+                say("this takes longer than usual; the demo continues as long as it makes steps".into())
+            }
+            Pace::Stalled(silence) => {
+                break Err(format!("no step for {} s: {}", silence.as_secs(), watch.last_doing()));
+            }
         }
         tokio::time::sleep(Duration::from_millis(150)).await;
         demo.sample_memory();

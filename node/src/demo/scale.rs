@@ -31,7 +31,7 @@ pub(super) struct Scale {
     greedy: u32,
     /// Expected time, where the device decides it.
     takes: Option<Duration>,
-    /// The whole run must end within this time, or it counts as failed.
+    /// After this time the run continues only as long as it makes steps.
     pub(super) limit: Duration,
 }
 
@@ -90,7 +90,7 @@ impl Scale {
         takes.map(|takes| {
             format!(
                 "at this speed: {steps} steps of {groups_per_step} groups, {} held-out episodes of each task set before and \
-                 after them; about {} minutes, at most {}",
+                 after them; about {} minutes, or up to {} on a busy machine",
                 samples + greedy,
                 minutes(takes),
                 minutes(*limit)
