@@ -153,7 +153,7 @@ timing() {
 pool_tests() { PATH="$target/release:$PATH" python3 tests/python/pools.py "$@"; }
 shared_steps() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored shared_steps &&
-    STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" pool_tests SharedSteps
+    STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" pool_tests SharedSteps
 }
 real_pools() { pool_tests Speed; }
 # It runs only when it is named, because it needs STARLING_TEST_FORMER, the program of release 0.4.0.

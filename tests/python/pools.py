@@ -1,8 +1,10 @@
 """pools.py [TEST...]: pools of real processes. All classes but `Defaults` take minutes, and need root and an idle machine."""
 
 import array
+import contextlib
 import itertools
 import json
+import math
 import os
 import pathlib
 import random
@@ -53,6 +55,17 @@ def write_random_model(directory, layers):
     text = json.dumps(header).encode()
     text += b" " * (-len(text) % 8)
     (directory / "model.safetensors").write_bytes(struct.pack("<Q", len(text)) + text + data)
+
+
+def first_moments(stored):
+    """AdamW's first moments in a file of a node's store. They are empty unless the file is an optimizer state."""
+    values = array.array("f")
+    if stored[4:9] == b"\0\0\0\0{":
+        start = 8 + struct.unpack("<Q", stored[:8])[0]
+        for name, tensor in sorted(json.loads(stored[8:start]).items()):
+            if name.startswith("m."):
+                values.frombytes(stored[start:][slice(*tensor["data_offsets"])])
+    return values
 
 
 def trained_by(step, node):
@@ -134,7 +147,7 @@ class Speed(unittest.TestCase):
             used = [after - before for before, after in zip(cpu_before, cpu_after)]
             idle = [1 - seconds / (ended - begun) / QUOTA_CORES for seconds in used]
             print(
-                f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step, idle",
+                f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step, {contributed_share(steps):.0%} contributed, idle",
                 *(f"{it:.0%}" for it in idle),
                 flush=True,
             )
@@ -196,21 +209,36 @@ class SharedSteps(unittest.TestCase):
 
     def test_every_gradient_is_whole_through_kills_and_stalls(self):
         # Each step trains all rows and hardly moves the weights, so all steps must have the gradient of the first.
+        # Without momentum and clipping, the first moment in a step's optimizer state is its gradient.
         job = f"""name = 'faults'\nsteps = 10000\n{EMBEDDED}\ntranscripts = {{ train = 'rows.jsonl', batch_size = 128 }}
-            trainer = {{ lora.rank = 8, learning_rate = 1e-12 }}"""
+            optimizer_state_every = 1\ntrainer = {{ lora.rank = 8, learning_rate = 1e-12, betas = [0, 0.9], max_grad_norm = 1e9 }}"""
         with Pool() as pool:
             servers = [pool.server() for _ in range(5)]
             pool.submit(job, chats(6)[:128])
             until("the voters", lambda: len(servers[0].model().get("voters", [])) >= 3)
+            moments = {}
+            restarted_at = dict.fromkeys(servers, 0)
 
             def computing_contributor():
                 leader = pool.leader()
-                before = {server: server.cpu_seconds("train") for server in servers if server != leader}
+                with contextlib.suppress(FileNotFoundError):
+                    files = [file for file in pool.root.glob("*/store/files/**/" + "?" * 64) if file.name not in moments]
+                    for file in sorted(files, key=os.path.getmtime):
+                        moments[file.name] = first_moments(file.read_bytes())
+                # A server that has just started measures its trainer, which looks like work on a part.
+                others = [server for server in servers if server != leader and time.monotonic() > restarted_at[server] + 5]
+                before = {server: server.cpu_seconds("train") for server in others}
                 last = leader.steps(leader.model()["version"])
                 time.sleep(0.15)
                 return next((it for it in before if last and trained_by(last[0], it) and it.cpu_seconds("train") > before[it] + 0.02), None)
 
-            for fault in range(1, 56):
+            def lost_contributors():
+                return sum(log.read_text().count("a contributor is left out") for log in pool.root.glob("*.log"))
+
+            # A fault may just miss its server's parts, so only those count that the leader has noticed.
+            fault = 0
+            while fault < 55 or lost_contributors() < 50:
+                fault += 1
                 contributor = until("a contributor with a part", computing_contributor)
                 if fault % 11 and fault % 5 == 0:
                     contributor.process.send_signal(signal.SIGSTOP)
@@ -220,14 +248,52 @@ class SharedSteps(unittest.TestCase):
                     victim = contributor if fault % 11 else pool.leader()
                     victim.kill()
                     victim.start()
+                    restarted_at[victim] = time.monotonic()
+            until("a shared step after the last fault", computing_contributor)
             first, *steps = pool.leader().steps()
             self.assertEqual(contributed_share([first]), 0)
             errors = [abs(step["metrics"][name] / first["metrics"][name] - 1) for step in steps for name in ("grad_norm", "loss")]
+            lone, *gradients = filter(None, moments.values())
+            errors += [math.dist(gradient, lone) / math.hypot(*lone) for gradient in gradients]
+            print(f"{lost_contributors()} contributors and {fault // 11} leaders were lost, and {len(gradients)} gradients were compared")
+            # A leader that is killed may not have saved its last state.
+            self.assertGreaterEqual(len(gradients), len(steps) - 2 * (fault // 11))
             failed = sum(any(share["no_part"] == "failed" for share in step["metrics"]["servers"].values()) for step in steps)
             print(f"{len(steps)} steps, {failed} with failures, {contributed_share(steps):.0%} contributed, error {max(errors):.1e}")
             self.assertLess(max(errors), 0.005)
             self.assertEqual({step["metrics"]["trained_tokens"] for step in steps}, {first["metrics"]["trained_tokens"]})
             self.assertFalse(any("the step failed" in log.read_text() for log in pool.root.glob("*.log")))
+
+    def test_a_server_on_vllm_and_pytorch_checks_a_volunteers_tokens_under_a_grammar(self):
+        schema = {"type": "object", "properties": {"move": {"enum": ["left", "right", "up"]}}, "required": ["move"]}
+        response_format = {"type": "json_schema", "json_schema": {"name": "move", "schema": {**schema, "additionalProperties": False}}}
+        rows = [
+            {**task, "request": {"response_format": response_format, "messages": [{"role": "user", "content": task["id"] * 50}]}}
+            for task in tasks(1)
+        ]
+        job = f"""name = 'mixed'\nsteps = 10000\ngroups_per_step = 16\ngroup_size = 2\nstrangers = 'checked'
+            sampling.max_tokens = 32\ntrainer.lora.rank = 8\n{EMBEDDED}\n{TASKS}"""
+        with Pool() as pool:
+            owner = pool.server()
+            pool.submit(job, rows)
+            engine_python = os.environ["STARLING_TEST_PYTHON_ENGINE"]
+            friend = pool.server("--engine", "vllm", "--engine-python", engine_python, "--engine-dtype", "f32")
+            volunteer = pool.server(invited=False)
+            until("vLLM", lambda: friend.get("status")["serving"])
+            owner.limit(0.2)
+            pool.client(AGENT, 32)
+
+            def of_volunteer(step, kind):
+                return step["metrics"]["volunteers"].get(volunteer.id, {}).get(kind, 0)
+
+            def shared_steps():
+                # The volunteer has more tokens than the owner trained, so PyTorch has checked some of them.
+                return [step for step in owner.steps() if 0 < trained_by(step, owner) < of_volunteer(step, "trained")]
+
+            until("three shared steps", lambda: len(shared_steps()) >= 3)
+            print(subprocess.check_output([*pool.leader().command, "status"], text=True))
+            self.assertEqual(sum(of_volunteer(step, "refused") for step in owner.steps()), 0)
+            self.assertLess(max(step["metrics"]["mismatch_kl"] for step in shared_steps()), 0.05)
 
     def test_the_demos_job_learns_as_much_with_contributors(self):
         def gain(servers, steps, groups, rank):

@@ -157,6 +157,24 @@ fn a_part_that_divides_by_its_own_size_gives_another_gradient() {
 }
 
 #[test]
+fn a_sum_that_is_not_finite_is_refused_and_leaves_the_gradient_as_it_was() {
+    let (versions, batch) = versions_and_batch();
+    let [mut lone, mut leader, mut contributor] = [(); 3].map(|()| following(&AlgorithmSpec::default(), &versions));
+    let planned = BatchSize::of(&batch);
+    let contribute = |work: &mut SharedWork| contributor.contribute(work, WeightDtype::F32);
+    let mut sum = feed((planned, &[&batch[10..]], vec![]), &mut PartReport::default(), contribute).unwrap();
+    *sum.0.last_mut().unwrap().last_chunk_mut().unwrap() = f32::NAN.to_le_bytes();
+
+    let (sender, queue) = mpsc::channel(2);
+    let (added, result) = oneshot::channel();
+    sender.try_send(Work::Sum { sum, added }).unwrap();
+    sender.try_send(Work::End(Box::default())).unwrap();
+    let shared = leader.lead(&batch, &mut SharedWork { planned, queue }).unwrap();
+    assert!(result.blocking_recv().unwrap().is_err());
+    assert!((shared.grad_norm / lone.step(&batch).unwrap().grad_norm - 1.0).abs() < 1e-5);
+}
+
+#[test]
 fn a_contributor_without_the_version_that_drew_stale_tokens_takes_no_part_with_them() {
     let (versions, batch) = versions_and_batch();
     let options = TrainerConfig { former_versions: 0, ..options(AlgorithmSpec::default()) };
