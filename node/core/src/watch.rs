@@ -5,6 +5,7 @@
 //! receivers that learn that it changed.
 
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use std::collections::BTreeMap;
 use std::fmt;
 use std::future::poll_fn;
 use std::sync::Arc;
@@ -20,7 +21,9 @@ struct Channel<T> {
 
 struct ChannelState {
     version: u64,
-    wakers: Vec<Waker>,
+    /// One for each receiver that waits, in the order of their arrival.
+    wakers: BTreeMap<u64, Waker>,
+    arrivals: u64,
     senders: usize,
     receivers: usize,
 }
@@ -36,7 +39,7 @@ impl<T> Channel<T> {
             state.version += 1;
             std::mem::take(&mut state.wakers)
         };
-        wakers.into_iter().for_each(Waker::wake);
+        wakers.into_values().for_each(Waker::wake);
     }
 }
 
@@ -46,6 +49,8 @@ pub struct Sender<T>(Arc<Channel<T>>);
 pub struct Receiver<T> {
     channel: Arc<Channel<T>>,
     seen: u64,
+    /// The key of its newest waker. No waker has the key 0.
+    arrival: u64,
 }
 
 /// The sender is gone: the value never changes again.
@@ -55,9 +60,9 @@ pub struct Closed;
 
 /// A channel that holds `value`.
 pub fn channel<T>(value: T) -> (Sender<T>, Receiver<T>) {
-    let state = ChannelState { version: 0, wakers: Vec::new(), senders: 1, receivers: 1 };
+    let state = ChannelState { version: 0, wakers: BTreeMap::new(), arrivals: 0, senders: 1, receivers: 1 };
     let channel = Arc::new(Channel { value: RwLock::new(value), state: Mutex::new(state) });
-    (Sender(channel.clone()), Receiver { channel, seen: 0 })
+    (Sender(channel.clone()), Receiver { channel, seen: 0, arrival: 0 })
 }
 
 impl<T> Sender<T> {
@@ -87,7 +92,7 @@ impl<T> Sender<T> {
     pub fn receiver(&self) -> Receiver<T> {
         let mut state = self.0.state.lock();
         state.receivers += 1;
-        Receiver { channel: self.0.clone(), seen: state.version }
+        Receiver { channel: self.0.clone(), seen: state.version, arrival: 0 }
     }
 }
 
@@ -126,9 +131,13 @@ impl<T> Receiver<T> {
             if state.senders == 0 {
                 return Poll::Ready(Err(Closed));
             }
-            if !state.wakers.iter().any(|w| w.will_wake(cx.waker())) {
-                state.wakers.push(cx.waker().clone());
+            if !state.wakers.contains_key(&self.arrival) {
+                state.arrivals += 1;
+                self.arrival = state.arrivals;
             }
+            let _former_waker = state.wakers.insert(self.arrival, cx.waker().clone());
+            // A waker may be the last owner of a task, and so of another receiver, whose drop takes this lock.
+            drop(state);
             Poll::Pending
         })
         .await
@@ -168,20 +177,24 @@ impl<T> Drop for Sender<T> {
             }
             std::mem::take(&mut state.wakers)
         };
-        wakers.into_iter().for_each(Waker::wake);
+        wakers.into_values().for_each(Waker::wake);
     }
 }
 
 impl<T> Clone for Receiver<T> {
     fn clone(&self) -> Self {
         self.channel.state.lock().receivers += 1;
-        Self { channel: self.channel.clone(), seen: self.seen }
+        Self { channel: self.channel.clone(), seen: self.seen, arrival: 0 }
     }
 }
 
 impl<T> Drop for Receiver<T> {
     fn drop(&mut self) {
-        self.channel.state.lock().receivers -= 1;
+        let mut state = self.channel.state.lock();
+        state.receivers -= 1;
+        // The value may not change for days, and each waker keeps the memory of its task.
+        let _waker = state.wakers.remove(&self.arrival);
+        drop(state);
     }
 }
 
@@ -276,6 +289,20 @@ mod tests {
         for task in tasks {
             task.await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn tasks_that_have_stopped_waiting_leave_nothing_behind() {
+        let (sender, receiver) = channel(0);
+        for _ in 0..100 {
+            let mut receiver = receiver.clone();
+            let task = tokio::spawn(async move { receiver.changed().await });
+            tokio::task::yield_now().await;
+            assert_eq!(sender.0.state.lock().wakers.len(), 1);
+            task.abort();
+            assert!(task.await.is_err());
+        }
+        assert!(sender.0.state.lock().wakers.is_empty());
     }
 
     #[tokio::test]
