@@ -23,6 +23,8 @@ const IDLE_SHARE_MAX: f64 = 0.05;
 const BUSY_STEPS_PER_LEVEL: u32 = 6;
 /// A server with fewer completions counts as partly idle: a forward pass reads all weights however small its batch is.
 const FULL_BATCH: f64 = 32.0;
+/// An engine refuses completions beyond so many, even those of the earliest step.
+const QUEUE_MAX: f64 = 1024.0;
 /// Training becomes the limit when the trainer works for this share of the time.
 const BUSY_SHARE: f64 = 0.8;
 /// The time of the limit that is named counts so many times, so that two nearly equal limits do not alternate.
@@ -170,6 +172,7 @@ impl Pipeline {
     pub(crate) fn end_step(&mut self, groups: &Groups, staleness_max: u32) {
         let records = groups.in_batch().flat_map(|(_, group)| group.records());
         let episodes_s: f64 = records.clone().map(|it| it.ended.since(it.started).as_secs_f64()).sum();
+        let episodes = records.clone().count();
         let completions_s: f64 = records.flat_map(|it| &it.turns).map(|turn| f64::from(turn.duration_ms) / 1e3).sum();
         self.tool_share = (episodes_s - completions_s).max(0.0) / episodes_s.max(1e-3);
         let step = std::mem::take(&mut self.current);
@@ -177,15 +180,18 @@ impl Pipeline {
         self.steps.truncate(RECENT_STEPS);
         // The first step of a term waits for all its episodes, whatever the depth is.
         if self.steps.len() > 1 {
-            self.choose_depth(&step, staleness_max);
+            self.choose_depth(&step, episodes, staleness_max);
             self.name_bottleneck();
         }
     }
 
-    fn choose_depth(&mut self, step: &StepTimes, staleness_max: u32) {
+    fn choose_depth(&mut self, step: &StepTimes, episodes: usize, staleness_max: u32) {
         self.busy_steps += 1;
         if step.waiting > WAITING_SHARE_MAX * step.training && self.servers_idle_share() > IDLE_SHARE_MAX {
-            self.depth = self.depth(staleness_max) + 1;
+            let depth = self.depth(staleness_max);
+            let completions_if_raised = f64::from(depth + 2) * episodes as f64 * (1.0 - self.tool_share);
+            let fit_into_queues = completions_if_raised <= QUEUE_MAX * self.servers.max(1) as f64;
+            self.depth = depth + u32::from(fit_into_queues);
             self.busy_steps = 0;
         } else if self.busy_steps >= BUSY_STEPS_PER_LEVEL * self.depth(staleness_max) {
             self.depth = self.depth(staleness_max).saturating_sub(1);
@@ -223,6 +229,17 @@ impl Pipeline {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_depth_stops_rising_before_the_servers_queues_overflow() {
+        let depth_with = |servers| {
+            let step = StepTimes { generation: 1.0, waiting: 1.0, servers_idle: 1.0, ..StepTimes::default() };
+            let mut pipeline = Pipeline { servers, steps: [step].into(), ..Pipeline::default() };
+            (0..10).for_each(|_| pipeline.choose_depth(&step, 512, 4));
+            pipeline.depth(4)
+        };
+        assert_eq!([1, 2, 3].map(depth_with), [1, 3, 4]);
+    }
 
     #[test]
     fn the_named_limit_does_not_alternate_but_follows_a_lasting_change() {
