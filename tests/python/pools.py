@@ -303,9 +303,13 @@ class SharedSteps(unittest.TestCase):
                 "samples = 256", "samples = 1024"
             )
             with Pool() as pool:
-                # On a whole core these steps take less than a second, and would not be shared.
-                for _ in range(servers):
-                    pool.server().limit(1 / servers)
+                invited = [pool.server() for _ in range(servers)]
+                if servers > 1:
+                    # Steps are shared only if training is the bottleneck, so the trainers are slow and a volunteer samples.
+                    pool.server(invited=False)
+                    job = f"strangers = 'checked'\n{job}"
+                    for server in invited:
+                        server.limit(0.15)
                 pool.client("starling demo-agent --worker", 64)
                 pool.submit(job)
                 ended = until("the job's end", lambda: [job for job in pool.nodes[0].model()["jobs"] if job["end"]], 3600)[0]

@@ -212,7 +212,7 @@ const BOTTLENECKS = new Map([
 
 /** Figures of each step, with what to make of them. */
 const HEALTH = [
-  ["mismatch_kl", "Mismatch KL", "KL divergence between the trained policy and the policy that sampled. It should stay near 0."],
+  ["mismatch_kl", "Mismatch KL", "How far the trained policy is from the policy that sampled. It should stay near 0."],
   ["entropy", "Entropy", "Falls as the model becomes more confident; at 0 it no longer explores."],
   ["grad_norm", "Gradient norm", "Spikes indicate steps with large updates."],
   ["clip_fraction", "Clipped tokens", "If this share grows, lower the learning rate."],
