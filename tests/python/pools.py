@@ -147,7 +147,8 @@ class Speed(unittest.TestCase):
             used = [after - before for before, after in zip(cpu_before, cpu_after)]
             idle = [1 - seconds / (ended - begun) / QUOTA_CORES for seconds in used]
             print(
-                f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step, {contributed_share(steps):.0%} contributed, idle",
+                f"{others}: {speed:.0f} tokens/s, {(ended - begun) / len(steps):.1f} s a step,",
+                f"{contributed_share(steps):.0%} contributed, idle",
                 *(f"{it:.0%}" for it in idle),
                 flush=True,
             )
