@@ -67,7 +67,7 @@ class Node:
 
     def limit(self, cores):
         is_first_version = (CGROUPS / "cpu/cpu.cfs_quota_us").exists()
-        self.cgroup = (CGROUPS / "cpu" if is_first_version else CGROUPS) / f"starling-test-{self.process.pid}"
+        self.cgroup = self.cgroup or (CGROUPS / "cpu" if is_first_version else CGROUPS) / f"starling-test-{self.process.pid}"
         self.cgroup.mkdir(exist_ok=True)
         quota = round(cores * PERIOD_US)
         files = {"cpu.cfs_period_us": PERIOD_US, "cpu.cfs_quota_us": quota} if is_first_version else {"cpu.max": f"{quota} {PERIOD_US}"}

@@ -190,7 +190,7 @@ class SharedSteps(unittest.TestCase):
             alone_ms = statistics.mean(step["metrics"]["train_ms"] for step in owner.steps(2))
 
             def measure(name):
-                first = owner.model()["version"] + 2
+                first = pool.leader().model()["version"] + 2
                 version = until("a shared step", lambda: [step for step in owner.steps(first) if contributed_share([step])])[0]["version"]
                 owner.reach(version + 1)
                 steps = owner.steps(version)
@@ -201,10 +201,14 @@ class SharedSteps(unittest.TestCase):
             friend = pool.server()
             friend.limit(1)
             fast_link, _ = measure("loopback")
-            friend.limit(0.25)
+            # The friend may have measured a faster device, and taken over the leadership.
+            contributor = owner if pool.leader() == friend else friend
+            contributor.limit(0.25)
             _, slow_share = measure("a quarter of a core")
-            friend.kill()
-            pool.server("--upload", "20").limit(1)
+            contributor.kill()
+            contributor.words += ["--upload", "20"]
+            contributor.start()
+            contributor.limit(1)
             slow_link, _ = measure("20 Mbit/s")
             self.assertTrue(fast_link >= 1.4 and slow_link >= 1.25 and 0.1 <= slow_share <= 0.3)
 
