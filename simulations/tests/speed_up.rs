@@ -94,7 +94,7 @@ fn check_targets(seed: u64) {
         (pool(7, 0, 4, 512, 7200), 5.5),
         (pool(7, 56, 16, 128, 3000), 3.7),
         (pool(7, 56, 4, 128, 2600), 5.5),
-        // A larger batch also helps the owner alone, which the pools must not be credited with.
+        // The second baseline: the owner alone, with the settings of the largest pool.
         (pool(0, 0, 4, 512, 36_000), 0.9),
     ];
     let rates = targets.map(|(pool, _)| pool.episodes_per_hour(seed));
