@@ -90,8 +90,12 @@ impl Hosting {
             Some(vision) => vision.generate_with(request, images, sink),
             None => return Err(refuse(true, NO_VISION.into())),
         };
-        queued.map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
         drop(hosted);
+        // The refusal sends the caller to another server. If all are full, this report lets it wait as long as in a queue.
+        if req.wants_progress && matches!(queued, Err(EngineError::Busy { .. })) {
+            let _caller_is_gone = send.send(encode(&GenerateFrame::Progress(Delay::Queued)).into()).await;
+        }
+        queued.map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
         let mut paused = pin!(until_paused(self.paused.receiver()));
         let mut last_frame = Instant::now();
         loop {

@@ -194,6 +194,23 @@ async fn a_busy_server_is_passed_over() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_completion_waits_while_the_queues_of_all_servers_are_full() {
+    let world = World::start().await;
+    let set_busy = |is_busy| SERVERS.iter().for_each(|n| world.nodes[n].control.busy.store(is_busy, Ordering::Relaxed));
+    set_busy(true);
+    let mut answer = world.generate(request(12, 5)).await;
+    let since = Instant::now();
+    tokio::join!(answer.read_all(&world), async {
+        sleep(Duration::from_secs(900)).await;
+        set_busy(false);
+    });
+    assert_eq!((answer.ids(), answer.unreceipted(5)), (unbroken(12, 5), 0));
+    assert!((900..=906).contains(&since.elapsed().as_secs()), "{:?}", since.elapsed());
+    let refusals = world.client.counts().servers_lost;
+    assert!(refusals < 450, "{refusals} refusals in 900 s");
+}
+
+#[tokio::test(start_paused = true)]
 async fn all_servers_gone_is_a_wait_with_a_reason_that_ends_when_one_is_back() {
     let mut world = World::start().await;
     let mut answer = world.generate(request(13, 20)).await;

@@ -23,7 +23,7 @@ const IDLE_SHARE_MAX: f64 = 0.05;
 const BUSY_STEPS_PER_LEVEL: u32 = 6;
 /// A server with fewer completions counts as partly idle: a forward pass reads all weights however small its batch is.
 const FULL_BATCH: f64 = 32.0;
-/// An engine refuses completions beyond so many, even those of the earliest step.
+/// An engine refuses completions beyond so many. They wait at their clients, where the earliest step has no priority.
 const QUEUE_MAX: f64 = 1024.0;
 /// Training becomes the limit when the trainer works for this share of the time.
 const BUSY_SHARE: f64 = 0.8;

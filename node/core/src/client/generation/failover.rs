@@ -16,6 +16,10 @@ use tokio::time::{Instant, sleep_until};
 /// The pause before a server that failed this completion is asked again. It is also the interval of the search while
 /// there is no server, since a server that loads the model changes only its record and not the set of live nodes.
 const RETRY: Duration = Duration::from_millis(250);
+/// The pause grows by [`RETRY`] after so many failures of a server. Hundreds of completions may wait for a full server,
+/// and each request carries its whole prompt.
+const FAILURES_PER_LONGER_PAUSE: u32 = 8;
+const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 /// How servers have failed one completion.
 #[derive(Default)]
@@ -35,7 +39,8 @@ impl Losses {
     }
 
     fn must_pause_before(&self, server: NodeId, now: Instant) -> bool {
-        self.failures_of(server) > 0 && self.last.as_ref().is_some_and(|(_, lost_at)| *lost_at + RETRY > now)
+        let pause = (RETRY * self.failures_of(server).div_ceil(FAILURES_PER_LONGER_PAUSE)).min(PAUSE_MAX);
+        self.last.as_ref().is_some_and(|(_, lost_at)| *lost_at + pause > now)
     }
 }
 
