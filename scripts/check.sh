@@ -9,8 +9,14 @@ target="$(cd "$target" && pwd)"
 install_nextest
 
 left_out=(tests agent-rust external llama)
+# These few tests would take more than half of the time.
+long='package(starling-simulations) and test(/^(library|leadership|strangers)::/)
+  or package(starling-engine) and test(/^(gpu|device|smollm2|learning|train::resident_tests)::/)
+  or package(starling-storage) and binary(kill)
+  or package(starling-mesh) and test(/^crowd::/)'
 failed=0
 # `apart` has no harness, so nextest cannot list it.
-run_tests --release --locked --workspace "${left_out[@]/#/--exclude=starling-}" -E 'not binary(apart)' || failed=1
+run_tests --release --locked --workspace "${left_out[@]/#/--exclude=starling-}" -E "not (binary(apart) or $long)" || failed=1
+note_skipped '`make check` leaves them to `make test`' 'the long simulations, and the tests with GPUs, real models, kills or large meshes'
 note_skipped '`make check` leaves them to `make test`' "the tests of ${left_out[*]/#/starling-}, and the examples in comments"
 finish $failed
