@@ -56,7 +56,8 @@ recipes() { recipe Recipes && ignored pins; }
 babyai() {
   local venv="$target/venv-babyai" pool="$target/babyai-pool"
   environment "$venv" tests/python/requirements-babyai.txt && rm -rf "$pool" || return
-  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/babyai_pool.py "$pool" &&
+  make packages && "$venv/bin/pip" install --quiet --disable-pip-version-check --force-reinstall "$target"/packages/*.whl || return
+  PATH="$venv/bin:$PATH" "$venv/bin/python" tests/python/babyai_pool.py "$pool" &&
     cargo run --release --locked -p starling-storage --example audit -- "$pool"/*/store
 }
 bfcl() {

@@ -222,9 +222,11 @@ fn pools_on_home_links_reach_four_fifths_of_the_ideal_rate() {
         let scenario = Arc::new(parse(library::text(name).unwrap()).unwrap());
         let outcomes = run_all(&[1, 2, 3].map(|seed| (scenario.clone(), seed)), 2, |_| true);
         assert!(outcomes.iter().all(|outcome| outcome.violations.is_empty()), "{name}");
-        let each: Vec<f64> = outcomes.into_iter().map(|outcome| outcome.throughput.unwrap().efficiency).collect();
-        eprintln!("{name}: {each:.2?}");
-        assert!(each.iter().sum::<f64>() / 3.0 >= 0.8);
+        let measured: Vec<_> = outcomes.into_iter().map(|outcome| outcome.throughput.unwrap()).collect();
+        for throughput in &measured {
+            eprintln!("{name}: {throughput}");
+        }
+        assert!(measured.iter().map(|throughput| throughput.efficiency).sum::<f64>() / 3.0 >= 0.8);
     }
 }
 

@@ -244,6 +244,7 @@ class SharedSteps(unittest.TestCase):
             fault = 0
             while fault < 55 or lost_contributors() < 50:
                 fault += 1
+                self.assertLess(fault, 200, "the leaders' logs name too few lost contributors")
                 contributor = until("a contributor with a part", computing_contributor)
                 if fault % 11 and fault % 5 == 0:
                     contributor.process.send_signal(signal.SIGSTOP)
