@@ -17,7 +17,7 @@ from journey import EMBEDDED, HUB, ROWS, Case, Repository, chats, starling
 import safetensors.torch
 import torch
 from guest import Node, until
-from servers import llama_server, post
+from servers import llama_server_in_f32, post
 from sources import write
 from transformers_logprobs import load
 
@@ -150,7 +150,7 @@ class Pairs(Case):
         if kind.startswith("gguf"):
             sources = dict(line.split() for line in (export / "Modelfile").read_text().splitlines() if line.startswith(("FROM", "ADAPTER")))
             adapter = ["--lora", export / sources["ADAPTER"]] if "adapter" in kind else []
-            with llama_server("--threads", 1, "--model", export / sources["FROM"], *adapter) as address:
+            with llama_server_in_f32(export / sources["FROM"], *adapter) as address:
                 exported = likeliest(post(f"{address}/v1/chat/completions", question))
         else:
             config = export / "adapter_config.json"
@@ -176,8 +176,8 @@ class Builtin(Pairs):
         self.start(write(self.out / "tiny", EMBEDDED), "--device", "cpu")
 
     def tolerance(self, kind):
-        """llama.cpp has its KV cache in f16, and on a 4-bit base it rounds activations to 8 bits."""
-        return {"gguf": 0.03, "gguf adapter": 0.2}.get(kind, 1e-3)
+        """A GGUF file with adapters merged into a 4-bit base has f16 weights, which costs about 0.002 nats."""
+        return 0.03 if kind == "gguf" else 1e-3
 
     def test_pairs(self):
         self.add_volunteer()

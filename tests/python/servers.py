@@ -39,7 +39,27 @@ def server(words, health, **variables):
             process.wait()
 
 
+def llama_program(name):
+    """A program of the llama.cpp build whose library the tests use."""
+    return pathlib.Path(os.environ["STARLING_TEST_LLAMA_CPP"]).with_name("bin") / name
+
+
 def llama_server(*words):
-    """That of the build whose library the tests use."""
-    program = pathlib.Path(os.environ["STARLING_TEST_LLAMA_CPP"]).with_name("bin") / "llama-server"
-    return server([program, "--port", "{port}", "--offline", *words], "/health", GGML_DISABLE_VULKAN=1)
+    return server([llama_program("llama-server"), "--port", "{port}", "--offline", *words], "/health", GGML_DISABLE_VULKAN=1)
+
+
+@contextlib.contextmanager
+def llama_server_in_f32(model, *words):
+    """Serves the weights that llama.cpp reads from `model`, and computes in f32 throughout.
+
+    With 4-bit weights llama.cpp rounds activations to 8 bits, and its KV cache is f16 by default. That moves a tiny
+    model's log-probabilities by up to 0.2 nats, and by another amount after each training run.
+    """
+    with tempfile.TemporaryDirectory() as directory:
+        dequantized = pathlib.Path(directory) / "f32.gguf"
+        command = [llama_program("llama-quantize"), "--allow-requantize", model, dequantized, "F32"]
+        converted = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+        assert converted.returncode == 0, converted.stderr[-3000:]
+        exact = ["--cache-type-k", "f32", "--cache-type-v", "f32", "--flash-attn", "off"]
+        with llama_server("--threads", 1, "--model", dequantized, *exact, *words) as address:
+            yield address
