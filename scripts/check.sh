@@ -14,9 +14,16 @@ long='package(starling-simulations) and test(/^(library|leadership|strangers)::/
   or package(starling-engine) and test(/^(gpu|device|smollm2|learning|train::resident_tests)::/)
   or package(starling-storage) and binary(kill)
   or package(starling-mesh) and test(/^crowd::/)'
+# After an edit, only the codegen units that it touches are compiled again. The settings name our own crates, so that the
+# dependencies of `make build` are reused. The numeric crates keep one unit, because their loops need inlining.
+incremental=(--config profile.release.incremental=true)
+for crate in $(sed -n 's/^name = "\(starling-.*\)"/\1/p' Cargo.lock | grep -vE -- '-(checkpoint|compute|engine)$'); do
+  incremental+=(--config "profile.release.package.$crate.codegen-units=256")
+done
 failed=0
 # `apart` has no harness, so nextest cannot list it.
-run_tests --release --locked --workspace "${left_out[@]/#/--exclude=starling-}" -E "not (binary(apart) or $long)" || failed=1
+run_tests --release --locked --workspace "${incremental[@]}" "${left_out[@]/#/--exclude=starling-}" \
+  -E "not (binary(apart) or $long)" || failed=1
 note_skipped '`make check` leaves them to `make test`' 'the long simulations, and the tests with GPUs, real models, kills or large meshes'
 note_skipped '`make check` leaves them to `make test`' "the tests of ${left_out[*]/#/starling-}, and the examples in comments"
 finish $failed
