@@ -59,7 +59,8 @@ image: packages
 check: setup
 	scripts/check.sh
 
-test: setup
+test:
+	@scripts/setup.sh --test
 	scripts/test.sh
 
 conformance: build

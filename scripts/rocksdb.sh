@@ -27,9 +27,13 @@ install_prebuilt() {
 }
 
 compile() {
+  if ! ${CXX:-c++} -std=c++20 -fsyntax-only -x c++ - <<<'#include <semaphore>' 2>/dev/null; then
+    echo "setup: RocksDB needs C++20, which ${CXX:-c++} cannot compile. Install GCC 11 or newer, then name it: export CXX=g++-11" >&2
+    exit 1
+  fi
   echo "setup: compiling RocksDB $rocksdb_version once, in about 7 CPU minutes; micromamba, mamba or conda would download it"
   # GCC refuses the forced inlining of xxHash at this level.
-  local compiler=(${CXX:-c++} -Og -DXXH_NO_INLINE_HINTS) archiver=("${AR:-ar}")
+  local compiler=(${CXX:-c++} -Og -DXXH_NO_INLINE_HINTS ${CXXFLAGS:-}) archiver=("${AR:-ar}")
   # CRC32C in hardware, as in .cargo/config.toml.
   case "$(uname -m)" in
     x86_64) compiler+=(-msse4.2 -mpclmul) ;;

@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# setup.sh [--demo]: checks that this machine can build Starling before anything is compiled, and provides RocksDB. As root
-# it installs missing Debian packages, and otherwise it prints the command that does. --demo also says how long the demo takes.
+# setup.sh [--demo | --test]: checks that this machine can build Starling before anything is compiled, and provides RocksDB.
+# As root it installs missing Debian packages, and otherwise it prints the command that does.
+# --demo also says how long the demo takes, and --test also checks the disk space that the tests need.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/machine.sh
@@ -10,6 +11,8 @@ target="${CARGO_TARGET_DIR:-target}"
 disk_mib=4096
 memory_mib=3072
 cpu_minutes=50
+# The test programs, vLLM with PyTorch, and the tests' other tools, together with the program.
+test_disk_mib=12288
 
 refuse() {
   echo "setup: $*" >&2
@@ -32,6 +35,19 @@ has_libclang() {
     compgen -G '/usr/lib/llvm-*/lib/libclang.so*' >/dev/null || compgen -G '/usr/lib/llvm-*/lib/libclang-[0-9]*.so*' >/dev/null
 }
 
+# Some packages have libclang without its own headers, and bindgen then fails on stdbool.h in the middle of the build.
+has_clang_headers() {
+  [ -n "${LIBCLANG_PATH:-}${BINDGEN_EXTRA_CLANG_ARGS:-}" ] || command -v clang >/dev/null ||
+    compgen -G '/usr/lib*/clang/*/include/stdbool.h' >/dev/null ||
+    compgen -G '/usr/lib*/llvm*/lib*/clang/*/include/stdbool.h' >/dev/null
+}
+
+# If the variable is set, bindgen looks nowhere else.
+check_libclang_path() {
+  [ -z "${LIBCLANG_PATH:-}" ] || [ -f "$LIBCLANG_PATH" ] || compgen -G "$LIBCLANG_PATH/*clang[-.]*" >/dev/null ||
+    refuse "expected LIBCLANG_PATH to name libclang or its directory, found no libclang at $LIBCLANG_PATH. Run: unset LIBCLANG_PATH"
+}
+
 check_packages() {
   local install=(apt-get install -y) compiler=g++ libclang=libclang-dev missing=() program
   if command -v dnf >/dev/null; then
@@ -47,7 +63,7 @@ check_packages() {
   fi
   command -v c++ >/dev/null || missing+=("$compiler")
   command -v make >/dev/null || missing+=(make)
-  has_libclang || missing+=("$libclang")
+  { has_libclang && has_clang_headers; } || missing+=("$libclang")
   if [ "${STARLING_TEST_SKIP:-}" = never ]; then
     # For the tests of completions and manual pages, which elsewhere are skipped without them.
     for program in fish mandoc zsh; do command -v "$program" >/dev/null || missing+=("$program"); done
@@ -59,14 +75,15 @@ check_packages() {
   apt-get update -qq && DEBIAN_FRONTEND=noninteractive "${install[@]}" -qq "${missing[@]}" >/dev/null
 }
 
+# check_disk MIB
 check_disk() {
-  local directory="$target" free_mib used_mib=0
+  local needed_mib="$1" directory="$target" free_mib used_mib=0
   while [ ! -d "$directory" ]; do directory="$(dirname "$directory")"; done
   free_mib="$(df -Pm "$directory" | awk 'NR == 2 { print $4 }')"
   # An interrupted build goes on where it stopped.
   [ ! -d "$target/release" ] || used_mib="$(du -sm "$target/release" | cut -f1)"
-  [ $((free_mib + used_mib)) -ge $disk_mib ] ||
-    refuse "expected $((disk_mib - used_mib)) MiB of free disk space for $target, found $free_mib MiB." \
+  [ $((free_mib + used_mib)) -ge "$needed_mib" ] ||
+    refuse "expected $((needed_mib - used_mib)) MiB of free disk space for $target, found $free_mib MiB." \
       "Free some, or build on another disk: export CARGO_TARGET_DIR=DIRECTORY"
 }
 
@@ -84,9 +101,13 @@ check_memory() {
 }
 
 check_rust
+check_libclang_path
 check_packages
+if [ "${1:-}" = --test ] && [ ! -d "$target/venv" ]; then
+  check_disk $test_disk_mib
+fi
 if [ ! -e "$target/release/starling" ]; then
-  check_disk
+  check_disk $disk_mib
   check_memory
   # The last crates wait for each other, so more than six cores gain little.
   parallel="$(($(cores) < 6 ? $(cores) : 6))"

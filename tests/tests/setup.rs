@@ -8,9 +8,10 @@ use std::process::Command;
 const TOOLS: [&str; 13] =
     ["awk", "bash", "cat", "cut", "dirname", "du", "grep", "head", "id", "make", "sed", "sort", "uname"];
 /// The programs by which the script learns about the machine, as they answer on a good one with four cores.
-const GOOD_MACHINE: [(&str, &str); 7] = [
+const GOOD_MACHINE: [(&str, &str); 8] = [
     ("cargo", "echo cargo 1.100.0"),
     ("c++", "true"),
+    ("clang", "true"),
     ("dnf", "exit 1"),
     ("ldconfig", "echo libclang.so.20"),
     ("df", "echo; echo disk 0 0 50000"),
@@ -20,6 +21,16 @@ const GOOD_MACHINE: [(&str, &str); 7] = [
 
 /// Runs the script where one program is replaced by `script`, or is missing. Returns its success and its output.
 fn setup(program: &str, script: Option<&str>) -> anyhow::Result<(bool, String)> {
+    setup_with("--demo", &[], program, script)
+}
+
+/// As [`setup`], with the script's option and further environment variables.
+fn setup_with(
+    option: &str,
+    variables: &[(&str, &str)],
+    program: &str,
+    script: Option<&str>,
+) -> anyhow::Result<(bool, String)> {
     let directory = tempfile::tempdir()?;
     let path = std::env::var_os("PATH").context("PATH")?;
     for tool in TOOLS {
@@ -33,11 +44,13 @@ fn setup(program: &str, script: Option<&str>) -> anyhow::Result<(bool, String)> 
         std::fs::set_permissions(file, PermissionsExt::from_mode(0o755))?;
     }
     let output = Command::new(repository().join("scripts/setup.sh"))
-        .arg("--demo")
+        .arg(option)
         .env_clear()
         .env("PATH", directory.path())
         .env("CARGO_TARGET_DIR", directory.path().join("not yet/made"))
         .env("ROCKSDB_COMPILE", "1")
+        .env("HOME", directory.path())
+        .envs(variables.iter().copied())
         .output()?;
     Ok((output.status.success(), String::from_utf8([output.stdout, output.stderr].concat())?))
 }
@@ -54,6 +67,35 @@ fn a_machine_that_lacks_something_is_told_what_helps() -> anyhow::Result<()> {
         let (has_passed, output) = setup(program, script)?;
         ensure!(!has_passed && output.contains(expected) && output.lines().count() == 1, "{program}: {output}");
     }
+    Ok(())
+}
+
+#[test]
+fn the_tests_need_more_disk_space_than_the_demo() -> anyhow::Result<()> {
+    let disk = Some("echo; echo disk 0 0 6000");
+    ensure!(setup("df", disk)?.0);
+    let (has_passed, output) = setup_with("--test", &[], "df", disk)?;
+    ensure!(!has_passed && output.contains("expected 12288 MiB of free disk space"), "{output}");
+    Ok(())
+}
+
+#[test]
+fn a_libclang_path_must_lead_to_libclang() -> anyhow::Result<()> {
+    let directory = tempfile::Builder::new().prefix("my llvm").tempdir()?;
+    let variables = [("LIBCLANG_PATH", directory.path().to_str().context("the directory's name")?)];
+    let (has_passed, output) = setup_with("--demo", &variables, "ldconfig", None)?;
+    ensure!(!has_passed && output.contains("Run: unset LIBCLANG_PATH"), "{output}");
+    std::fs::write(directory.path().join("libclang.so.20"), "")?;
+    let (has_passed, output) = setup_with("--demo", &variables, "ldconfig", None)?;
+    ensure!(has_passed, "{output}");
+    Ok(())
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn an_old_compiler_is_refused_before_rocksdb_compiles() -> anyhow::Result<()> {
+    let (has_passed, output) = setup_with("--demo", &[("ROCKSDB_COMPILE", "")], "c++", Some("exit 1"))?;
+    ensure!(!has_passed && output.contains("Install GCC 11 or newer"), "{output}");
     Ok(())
 }
 
