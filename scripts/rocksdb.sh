@@ -15,7 +15,7 @@ compiled="$prefix-compiled"
 
 install_prebuilt() {
   has_conda || return 1
-  echo "setup: installing a prebuilt RocksDB $rocksdb_version"
+  echo "setup: downloading the storage library RocksDB $rocksdb_version into $prefix"
   rm -rf "$prefix"
   conda_create "$prefix" "rocksdb=$rocksdb_version=*_default" patchelf || return 1
   # A program finds a library whose soname is its path without an rpath, which RUSTFLAGS would override. The directory
@@ -28,10 +28,10 @@ install_prebuilt() {
 
 compile() {
   if ! ${CXX:-c++} -std=c++20 -fsyntax-only -x c++ - <<<'#include <semaphore>' 2>/dev/null; then
-    echo "setup: RocksDB needs C++20, which ${CXX:-c++} cannot compile. Install GCC 11 or newer, then name it: export CXX=g++-11" >&2
+    echo "setup: RocksDB needs C++20, which ${CXX:-c++} cannot compile. Install GCC 11 or newer, then select it: export CXX=g++-11" >&2
     exit 1
   fi
-  echo "setup: compiling RocksDB $rocksdb_version once, in about 7 CPU minutes; micromamba, mamba or conda would download it"
+  echo "setup: compiling the storage library RocksDB $rocksdb_version once, which takes about 4 minutes on two cores"
   # GCC refuses the forced inlining of xxHash at this level.
   local compiler=(${CXX:-c++} -Og -DXXH_NO_INLINE_HINTS ${CXXFLAGS:-}) archiver=("${AR:-ar}")
   # CRC32C in hardware, as in .cargo/config.toml.

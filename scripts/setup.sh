@@ -22,10 +22,10 @@ refuse() {
 check_rust() {
   local wanted found
   wanted="$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)"
-  command -v cargo >/dev/null || refuse "expected Rust $wanted or newer, found no cargo. Install rustup, then run: rustup default stable"
+  command -v cargo >/dev/null || refuse "expected Rust $wanted or newer, found no cargo. Install rustup from rustup.rs, then run: rustup default stable"
   found="$(cargo --version | cut -d' ' -f2)"
   [ "$(printf '%s\n' "$wanted" "$found" | sort -V | head -n 1)" = "$wanted" ] ||
-    refuse "expected Rust $wanted or newer, found $found. Run: rustup update stable"
+    refuse "expected Rust $wanted or newer, found $found. Run: rustup update stable && rustup override set stable"
 }
 
 has_libclang() {
@@ -71,7 +71,7 @@ check_packages() {
   [ ${#missing[@]} -gt 0 ] || return 0
   [ "${install[0]}" = apt-get ] && command -v apt-get >/dev/null && [ "$(id -u)" -eq 0 ] ||
     refuse "the build needs ${missing[*]}. Run: sudo ${install[*]} ${missing[*]}"
-  echo "setup: ${install[*]} ${missing[*]}"
+  echo "setup: installing ${missing[*]} with apt-get"
   apt-get update -qq && DEBIAN_FRONTEND=noninteractive "${install[@]}" -qq "${missing[@]}" >/dev/null
 }
 
@@ -92,12 +92,13 @@ check_memory() {
   swap_mib="$(free -m 2>/dev/null | awk '$1 == "Swap:" { print $2 }' || true)"
   found_mib=$(($(memory_mib) + ${swap_mib:-0}))
   [ "$found_mib" -ge $memory_mib ] ||
-    refuse "expected $memory_mib MiB of memory and swap for the compiler, found $found_mib MiB. Raise the limit of the container," \
+    refuse "expected $memory_mib MiB of memory and swap for the compiler, found $found_mib MiB. Raise the limit if this is a container," \
       "or add swap: sudo sh -c 'fallocate -l 4G /swap.starling && chmod 600 /swap.starling && mkswap /swap.starling && swapon /swap.starling'"
   # Few crates need that much, and most need far less than 1 GiB.
   jobs="$(jobs_of 1024)"
   [ -n "${CARGO_BUILD_JOBS:-}" ] || [ "$jobs" -eq "$(cores)" ] ||
-    echo "setup: $(cores) compilers may not fit into $(memory_mib) MiB of memory. If one is killed, run: export CARGO_BUILD_JOBS=$jobs" >&2
+    echo "setup: compiling on $(cores) cores may need more than these $(memory_mib) MiB of memory." \
+      "If the build fails with SIGKILL, run: export CARGO_BUILD_JOBS=$jobs" >&2
 }
 
 check_rust
