@@ -5,6 +5,7 @@ use futures::future::join_all;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_daemon::node::Node;
 use starling_protocol::codec::encode;
+use starling_protocol::manifest::{CHUNK_LEN_BYTES, Content, FileList, Manifest};
 use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::{BlobCall, BlobReply, Service};
 use starling_protocol::{Hash, ModelName, NodeId};
@@ -51,8 +52,10 @@ pub(super) async fn look(target: &Target) -> Vec<Outcome> {
         return vec![Outcome::Fine("this node holds no weights".into())];
     };
     let peers = status.voters.iter().copied().filter(|peer| *peer != node.core.node()).take(PEERS_MAX);
-    let chunk = status.weights.as_ref().and_then(|weights| weights.chunks.first().copied());
-    let measured = join_all(peers.map(|peer| measure(node, peer, chunk))).await;
+    // With LoRA the weights have no chunks of their own: they are the delta's adapters on the delta's base.
+    let of_delta = status.weights_delta.iter().flat_map(|delta| [&delta.patch, &delta.base]);
+    let manifests: Vec<&Manifest> = status.weights.iter().chain(of_delta).collect();
+    let measured = join_all(peers.map(|peer| measure(node, peer, &manifests))).await;
     let lines: Vec<LinkSpeed> = measured.into_iter().flatten().collect();
     if lines.is_empty() {
         return vec![Outcome::Fine("no other node holds its models".into())];
@@ -68,18 +71,49 @@ fn step(status: &ModelStatus) -> Option<u64> {
     changed.or(status.weights.as_ref()).map(|manifest| manifest.len_bytes)
 }
 
-async fn measure(node: &Node, peer: NodeId, chunk: Option<Hash>) -> Option<LinkSpeed> {
+/// A chunk of full length from `manifests`. The transfer time of a short one is all latency, and says nothing about the
+/// bandwidth. `download` gets the chunks of a list of files.
+async fn full_chunk<F>(manifests: &[&Manifest], download: impl Fn(Hash) -> F) -> Option<Hash>
+where
+    F: Future<Output = Option<Vec<u8>>>,
+{
+    let first_if_full =
+        |file: &Manifest| file.chunks.first().copied().filter(|_| file.len_bytes >= CHUNK_LEN_BYTES as u64);
+    for manifest in manifests {
+        let chunk = match manifest.content {
+            Content::Bytes => first_if_full(manifest),
+            Content::Files { .. } => {
+                let mut list = Vec::new();
+                for chunk in &manifest.chunks {
+                    list.extend(download(*chunk).await?);
+                }
+                FileList::decode(manifest, &list).ok()?.files.values().find_map(first_if_full)
+            }
+            Content::Adapted => None,
+        };
+        if chunk.is_some() {
+            return chunk;
+        }
+    }
+    None
+}
+
+async fn measure(node: &Node, peer: NodeId, manifests: &[&Manifest]) -> Option<LinkSpeed> {
     let mut delay = None;
     for _ in 0..QUESTIONS {
         let begun = Instant::now();
         node.core.blobs().missing_at(peer, Vec::new()).await.ok()?;
         delay = Some(delay.map_or(begun.elapsed(), |least: Duration| least.min(begun.elapsed())));
     }
-    let (delay, begun) = (delay?, Instant::now());
+    let delay = delay?;
+    let get =
+        |chunk| node.core.transport().call(peer, Service::Blobs, encode(&BlobCall::Get(chunk)).into(), CHUNK_LIMIT);
+    let download = |chunk| async move { BlobReply::chunk_in(&get(chunk).await.ok()?).map(<[u8]>::to_vec) };
+    let chunk = full_chunk(manifests, download).await;
+    let begun = Instant::now();
     let rate = match chunk {
         Some(chunk) => {
-            let call = encode(&BlobCall::Get(chunk)).into();
-            let answer = node.core.transport().call(peer, Service::Blobs, call, CHUNK_LIMIT).await;
+            let answer = get(chunk).await;
             let len = answer.as_ref().map(|answer| BlobReply::chunk_in(answer).map(<[u8]>::len));
             let took = begun.elapsed().saturating_sub(delay).as_secs_f64().max(1e-4);
             match len {
@@ -140,6 +174,8 @@ fn in_words(time: Duration) -> String {
 mod tests {
     use super::super::tests::ids;
     use super::*;
+    use starling_protocol::manifest::DeltaManifest;
+    use std::future::ready;
 
     fn facts(rate: f64, delay_ms: u64) -> Facts {
         Facts {
@@ -164,6 +200,21 @@ mod tests {
         );
         let limited = judge(&Facts { upload: Some(125_000), ..facts(12e6, 30) });
         assert!(format!("{limited:?}").contains("40 min a step on the link that --upload leaves"), "{limited:?}");
+    }
+
+    #[tokio::test]
+    async fn bandwidth_is_measured_with_a_full_chunk_and_never_with_a_list_of_files() {
+        let small = Manifest::of(b"small");
+        let large = Manifest::of(&vec![1; CHUNK_LEN_BYTES + 1]);
+        let (list, files) =
+            FileList { files: [("a".into(), small.clone()), ("b".into(), large.clone())].into() }.encode();
+        let adapted = DeltaManifest { base: files.clone(), patch: small.clone() }.adapted();
+        let download = |chunk| ready((chunk == Hash::of(&list)).then(|| list.clone()));
+        for manifests in [&[&large][..], &[&files], &[&adapted, &small, &files]] {
+            assert_eq!(full_chunk(manifests, download).await, Some(large.chunks[0]));
+        }
+        assert_eq!(full_chunk(&[&small], download).await, None);
+        assert_eq!(full_chunk(&[&files], |_| ready(None)).await, None);
     }
 
     #[test]

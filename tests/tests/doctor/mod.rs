@@ -110,6 +110,7 @@ async fn a_sound_machine_has_no_fault_before_and_while_a_node_runs() -> anyhow::
     for (i, options) in [(0, vec![file.as_str()]), (1, Vec::new()), (2, vec!["--agent", &agent])] {
         let (found, output) = doctor(mesh[i].data(), &options).await?;
         ensure!(found.is_empty(), "{}: {}", mesh[i].name(), output.stdout);
+        ensure!(i != 1 || output.stdout.contains("Mbit/s on the link to"), "{}", output.stdout);
         let tried =
             output.stdout.contains("ended a task with a reward") && output.stdout.contains("called the model after");
         ensure!(tried == (i == 2), "{}: {}", mesh[i].name(), output.stdout);
