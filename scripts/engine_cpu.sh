@@ -22,7 +22,7 @@ if [ "$(cat "$prefix/.requirements" 2>/dev/null)" != "$wanted" ]; then
     has_conda || { echo "setup: expected micromamba, mamba or conda, to install PyTorch for the CPU" >&2; exit 1; }
     conda_create "$prefix" "${conda[@]}"
   fi
-  "$python" -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-deps -r "$requirements" "${pinned[@]}" >&2
+  "$python" -I -m pip install --quiet --disable-pip-version-check --root-user-action=ignore --no-deps -r "$requirements" "${pinned[@]}" >&2
   echo "$wanted" >"$prefix/.requirements"
 fi
 

@@ -13,7 +13,8 @@ environment() {
       exit 1
     fi
   fi
-  "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$2"
+  # pip would count the packages on PYTHONPATH as installed, and leave them out of the environment.
+  env -u PYTHONPATH "$venv/bin/pip" install --quiet --disable-pip-version-check -r "$2" || return
   cp "$2" "$stamp"
 }
 
