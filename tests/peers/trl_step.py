@@ -4,6 +4,7 @@ Arguments: the model's directory, bf16 or f32, and the workload's shape as JSON.
 lists a step's episodes, with the JSON of that step. Given the directory alone, it answers one line with the faster precision.
 """
 
+import inspect
 import json
 import os
 import sys
@@ -63,9 +64,12 @@ class Steps(transformers.TrainerCallback):
         prompts = self.tokenizer.apply_chat_template([e["messages"] for e in self.episodes], add_generation_prompt=True)["input_ids"]
         completions: list[list[int]] = [[] for _ in prompts]
         masks: list[list[int]] = [[] for _ in prompts]
+        # TRL 1.20 requires this argument, and 1.21 does not have it.
+        takes_fields = "multimodal_fields" in inspect.signature(trainer._generate_single_turn).parameters
+        fields: dict[str, Any] = {"multimodal_fields": {}} if takes_fields else {}
         for turn in range(len(self.episodes[0]["results"]) + 1):
             contexts = [prompt + completion for prompt, completion in zip(prompts, completions)]
-            sampled = trainer._generate_single_turn(contexts, None, {}, 1)[0]
+            sampled = trainer._generate_single_turn(contexts, images=None, num_generations=1, **fields)[0]
             for episode, ids, completion, mask in zip(self.episodes, sampled, completions, masks):
                 result = self.after_answer(episode["results"][turn]) if turn < len(episode["results"]) else []
                 completion += ids + result
