@@ -11,7 +11,7 @@ import threading
 import unittest
 
 from journey import EMBEDDED, NODE, REPOSITORY, ROWS, Case, chats, command, correct, starling, weights
-from servers import llama_server_in_f32, post
+from servers import llama_server, post
 from starling import _node
 
 PATH = REPOSITORY / "node/embedded"
@@ -66,7 +66,7 @@ class FourBits(Case):
 
         apart, whole = (warm.export(self.out / f"gguf-{it}", version="warm", adapter=it, format="gguf") for it in (True, False))
         for words in ([apart / "base/model.gguf", "--lora", apart / "adapter.gguf"], [whole / "model.gguf"]):
-            with llama_server_in_f32(*words) as address:
+            with llama_server("--threads", 1, "--model", *words) as address:
                 choice = post(f"{address}/v1/chat/completions", QUESTION)["choices"][0]
             self.assertEqual((choice["message"]["content"], choice["finish_reason"]), ("77", "stop"))
             self.assertAlmostEqual(choice["logprobs"]["content"][0]["logprob"], logprobs[0], delta=0.05)
