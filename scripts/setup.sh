@@ -82,6 +82,8 @@ check_disk() {
   free_mib="$(df -Pm "$directory" | awk 'NR == 2 { print $4 }')"
   # An interrupted build goes on where it stopped.
   [ ! -d "$target/release" ] || used_mib="$(du -sm "$target/release" | cut -f1)"
+  # The cache of `make check` is of no use to other builds.
+  [ ! -d "$target/release/incremental" ] || used_mib=$((used_mib - $(du -sm "$target/release/incremental" | cut -f1)))
   [ $((free_mib + used_mib)) -ge "$needed_mib" ] ||
     refuse "expected $((needed_mib - used_mib)) MiB of free disk space for $target, found $free_mib MiB." \
       "Free some, or build on another disk: export CARGO_TARGET_DIR=DIRECTORY"
