@@ -25,7 +25,7 @@ const STEP_MAX: Duration = Duration::from_secs(60);
 struct LinkSpeed {
     peer: String,
     delay: Duration,
-    /// Bytes a second; `None` if the peer has no chunk to measure it with.
+    /// Bytes a second; `None` if the peer sent no full chunk to measure it with.
     rate: Option<f64>,
 }
 
@@ -35,6 +35,8 @@ struct Facts {
     /// Bytes that each step sends to every server; `None` before the first one.
     step_bytes: Option<u64>,
     lines: Vec<LinkSpeed>,
+    /// The peers that did not respond.
+    unreachable: Vec<String>,
     /// `--upload`, in bytes a second.
     upload: Option<u64>,
     heartbeat: Duration,
@@ -51,17 +53,20 @@ pub(super) async fn look(target: &Target) -> Vec<Outcome> {
     let Some((status, model)) = with_voters.max_by_key(|(status, _)| len_bytes(status)) else {
         return vec![Outcome::Fine("this node holds no weights".into())];
     };
-    let peers = status.voters.iter().copied().filter(|peer| *peer != node.core.node()).take(PEERS_MAX);
+    let peers = status.voters.iter().copied().filter(|peer| *peer != node.core.node());
+    let peers: Vec<NodeId> = peers.take(PEERS_MAX).collect();
+    if peers.is_empty() {
+        return vec![Outcome::Fine("no other node holds its models".into())];
+    }
     // With LoRA the weights have no chunks of their own: they are the delta's adapters on the delta's base.
     let of_delta = status.weights_delta.iter().flat_map(|delta| [&delta.patch, &delta.base]);
     let manifests: Vec<&Manifest> = status.weights.iter().chain(of_delta).collect();
-    let measured = join_all(peers.map(|peer| measure(node, peer, &manifests))).await;
-    let lines: Vec<LinkSpeed> = measured.into_iter().flatten().collect();
-    if lines.is_empty() {
-        return vec![Outcome::Fine("no other node holds its models".into())];
-    }
+    let measured = join_all(peers.iter().map(|peer| measure(node, *peer, &manifests))).await;
+    let unreachable = peers.iter().zip(&measured).filter(|(_, speed)| speed.is_none());
+    let unreachable = unreachable.map(|(peer, _)| peer.short()).collect();
+    let lines = measured.into_iter().flatten().collect();
     let (upload, heartbeat) = (target.settings.upload, target.settings.heartbeat);
-    judge(&Facts { model, step_bytes: step(&status), lines, upload, heartbeat })
+    judge(&Facts { model, step_bytes: step(&status), lines, unreachable, upload, heartbeat })
 }
 
 /// Bytes of the newest step: what it changed, if that was published, else all weights.
@@ -118,9 +123,9 @@ async fn measure(node: &Node, peer: NodeId, manifests: &[&Manifest]) -> Option<L
             let took = begun.elapsed().saturating_sub(delay).as_secs_f64().max(1e-4);
             match len {
                 Ok(Some(len)) => Some(len as f64 / took),
-                Ok(None) => None,
-                // A chunk is a mebibyte.
-                Err(_late) => Some(f64::from(1 << 20) / CHUNK_LIMIT.as_secs_f64()),
+                Err(_) if begun.elapsed() >= CHUNK_LIMIT => Some(CHUNK_LEN_BYTES as f64 / CHUNK_LIMIT.as_secs_f64()),
+                // A call that failed early says nothing about the bandwidth.
+                Ok(None) | Err(_) => None,
             }
         }
         None => None,
@@ -158,7 +163,12 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             }
             false => Outcome::Fine(message),
         });
+        if line.rate.is_none() {
+            let why = format!("the bandwidth to {} is unknown, because it sent no weights of 1 MiB or more", line.peer);
+            outcomes.push(Outcome::NotMeasured(why));
+        }
     }
+    outcomes.extend(facts.unreachable.iter().map(|peer| Outcome::NotMeasured(format!("{peer} did not respond"))));
     outcomes
 }
 
@@ -182,6 +192,7 @@ mod tests {
             model: ModelName::new("smol").unwrap(),
             step_bytes: Some(300_000_000),
             lines: vec![LinkSpeed { peer: "ab12".into(), delay: Duration::from_millis(delay_ms), rate: Some(rate) }],
+            unreachable: Vec::new(),
             upload: None,
             heartbeat: Duration::from_millis(250),
         }
@@ -215,6 +226,18 @@ mod tests {
         }
         assert_eq!(full_chunk(&[&small], download).await, None);
         assert_eq!(full_chunk(&[&files], |_| ready(None)).await, None);
+    }
+
+    #[test]
+    fn a_link_that_could_not_be_measured_is_named() {
+        let mut facts = Facts { unreachable: vec!["cd34".into()], ..facts(12e6, 30) };
+        facts.lines[0].rate = None;
+        let outcomes = judge(&facts);
+        let [Outcome::Fine(_), Outcome::NotMeasured(bandwidth), Outcome::NotMeasured(peer)] = &outcomes[..] else {
+            panic!("{outcomes:?}");
+        };
+        assert!(bandwidth.starts_with("the bandwidth to ab12 is unknown"), "{bandwidth}");
+        assert_eq!(peer, "cd34 did not respond");
     }
 
     #[test]
