@@ -13,6 +13,8 @@ memory_mib=3072
 cpu_minutes=50
 # The test programs, vLLM with PyTorch, and the tests' other tools, together with the program.
 test_disk_mib=12288
+# Of that, vLLM with PyTorch goes into the user's cache directory, which may be on another disk.
+cache_disk_mib=4608
 
 refuse() {
   echo "setup: $*" >&2
@@ -75,11 +77,26 @@ check_packages() {
   apt-get update -qq && DEBIAN_FRONTEND=noninteractive "${install[@]}" -qq "${missing[@]}" >/dev/null
 }
 
+# free_disk_mib DIRECTORY: the directory need not exist yet.
+free_disk_mib() {
+  local directory="$1"
+  while [ ! -d "$directory" ]; do directory="$(dirname "$directory")"; done
+  df -Pm "$directory" | awk 'NR == 2 { print $4 }'
+}
+
+check_cache_disk() {
+  local cache="${XDG_CACHE_HOME:-$HOME/.cache}" free_mib
+  [ ! -d "$cache/starling/engine-cpu" ] || return 0
+  free_mib="$(free_disk_mib "$cache")"
+  [ "$free_mib" -ge $cache_disk_mib ] ||
+    refuse "expected $cache_disk_mib MiB of free disk space for vLLM and PyTorch in $cache, found $free_mib MiB." \
+      "Free some, or use another disk: export XDG_CACHE_HOME=DIRECTORY"
+}
+
 # check_disk MIB
 check_disk() {
-  local needed_mib="$1" directory="$target" free_mib used_mib=0
-  while [ ! -d "$directory" ]; do directory="$(dirname "$directory")"; done
-  free_mib="$(df -Pm "$directory" | awk 'NR == 2 { print $4 }')"
+  local needed_mib="$1" free_mib used_mib=0
+  free_mib="$(free_disk_mib "$target")"
   # An interrupted build goes on where it stopped.
   [ ! -d "$target/release" ] || used_mib="$(du -sm "$target/release" | cut -f1)"
   # The cache of `make check` is of no use to other builds.
@@ -108,6 +125,7 @@ check_libclang_path
 check_packages
 if [ "${1:-}" = --test ] && [ ! -d "$target/venv" ]; then
   check_disk $test_disk_mib
+  check_cache_disk
 fi
 if [ ! -e "$target/release/starling" ]; then
   check_disk $disk_mib

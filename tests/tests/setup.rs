@@ -80,6 +80,19 @@ fn the_tests_need_more_disk_space_than_the_demo() -> anyhow::Result<()> {
 }
 
 #[test]
+fn the_disk_of_the_cache_directory_is_checked_too() -> anyhow::Result<()> {
+    let cache = tempfile::Builder::new().suffix("small disk").tempdir()?;
+    let variables = [("XDG_CACHE_HOME", cache.path().to_str().context("the directory's name")?)];
+    let disks = Some("echo; case $2 in *'small disk') echo disk 0 0 900 ;; *) echo disk 0 0 50000 ;; esac");
+    let (has_passed, output) = setup_with("--test", &variables, "df", disks)?;
+    ensure!(!has_passed && output.contains("found 900 MiB") && output.contains("export XDG_CACHE_HOME="), "{output}");
+    std::fs::create_dir_all(cache.path().join("starling/engine-cpu"))?;
+    let (has_passed, output) = setup_with("--test", &variables, "df", disks)?;
+    ensure!(has_passed, "{output}");
+    Ok(())
+}
+
+#[test]
 fn a_libclang_path_must_lead_to_libclang() -> anyhow::Result<()> {
     let directory = tempfile::Builder::new().prefix("my llvm").tempdir()?;
     let variables = [("LIBCLANG_PATH", directory.path().to_str().context("the directory's name")?)];
