@@ -1,15 +1,9 @@
 //! Finds the programs under test.
 
+use crate::repository;
 use anyhow::{Context, bail};
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
-
-/// The repository's root.
-#[must_use]
-pub fn repository() -> PathBuf {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR"));
-    here.parent().unwrap_or(here).to_owned()
-}
 
 /// `starling`.
 ///

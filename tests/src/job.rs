@@ -1,6 +1,6 @@
 //! `job.toml` files for tests.
 
-use crate::binaries::repository;
+use crate::repository;
 use anyhow::Context;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};

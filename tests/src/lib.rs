@@ -34,7 +34,7 @@ mod wait;
 pub mod weights;
 
 pub use audit::StoresReport;
-pub use binaries::{agent_binary, python, python_anthropic, repository, starling_binary};
+pub use binaries::{agent_binary, python, python_anthropic, starling_binary};
 pub use homes::Router;
 pub use job::Job;
 pub use mesh::TestMesh;
@@ -42,6 +42,7 @@ pub use network::{Network, Space};
 pub use node::{CliOutput, Role, TestNode, starling, starling_in};
 pub use port_giver::PortProtocol;
 pub use seed::Seed;
+pub use starling_fixtures::repository;
 pub use wait::{patience, until};
 
 /// The name of the model that the binary carries.

@@ -3,7 +3,6 @@
 use serde_json::{Value, json};
 use starling_checkpoint::tensor_files::{INDEX_FILE, SINGLE_FILE, named_files};
 use starling_external::{ModelDir, ModelDirError, ModelFiles, Python, check_config};
-use std::path::Path;
 
 #[derive(Clone)]
 struct Model {
@@ -13,7 +12,7 @@ struct Model {
 
 impl Model {
     fn embedded() -> Self {
-        let directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../embedded");
+        let directory = starling_fixtures::repository().join("node/embedded");
         let read = |name: &str| (name.to_owned(), std::fs::read(directory.join(name)).unwrap());
         let files =
             ["config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json", "chat_template.jinja"];

@@ -117,7 +117,7 @@ fn a_volunteer_is_not_blamed_for_the_tokens_before_its_own() {
 fn time_to_replay_256_000_tokens() {
     const STOP: u32 = 2;
     let tokenizer = std::fs::read(std::env::var("STARLING_TEST_TOKENIZER").unwrap()).unwrap();
-    let prose = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../../ARCHITECTURE.md")).unwrap();
+    let prose = std::fs::read_to_string(starling_fixtures::repository().join("ARCHITECTURE.md")).unwrap();
     let words: Vec<&str> = prose.split_whitespace().filter(|word| word.chars().all(char::is_alphabetic)).collect();
     let passages: Vec<String> = words.chunks(200).map(|words| words.join(" ")).collect();
     let moves = ["left", "right", "forward"].map(String::from).to_vec();

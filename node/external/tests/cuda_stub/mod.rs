@@ -21,7 +21,7 @@ use std::sync::Arc;
 const HOST_BYTES: u64 = 128 << 30;
 
 fn equipment() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/python/cuda_stub")
+    starling_fixtures::repository().join("tests/python/cuda_stub")
 }
 
 fn stub() -> PathBuf {

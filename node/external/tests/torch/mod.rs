@@ -16,6 +16,7 @@ use starling_compute::train::driver::{Policy, TrainableModel};
 use starling_compute::{Sample, TrainError, TrainerConfig};
 use starling_engine::{Device, Trainer, Weights};
 use starling_external::{Devices, ModelDir, Placement, Python, TorchStart, TorchTrainer};
+use starling_fixtures::repository;
 use starling_protocol::algorithm::Preset;
 use starling_protocol::files::NamedFiles;
 use starling_protocol::job::WeightDtype;
@@ -28,10 +29,6 @@ use std::sync::Arc;
 type Files = BTreeMap<String, Vec<u8>>;
 
 const CPU: Placement = Placement { devices: Devices::Cpu(1), dtype: WeightDtype::F32, threads: 1 };
-
-fn repository() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../..")
-}
 
 /// The `config.json` and the weights in a directory.
 fn read_model(directory: &Path) -> (Vec<u8>, NamedFiles) {

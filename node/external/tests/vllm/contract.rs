@@ -401,7 +401,7 @@ fn other_families_sample_and_take_adapters() {
 #[test]
 fn the_fused_kernels_give_the_test_vectors_and_the_draws_of_pytorch() {
     let Some(python) = starling_fixtures::engine_python() else { return };
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/python/draw_kernels.py");
+    let script = starling_fixtures::repository().join("tests/python/draw_kernels.py");
     let output = std::process::Command::new(python).arg("-B").arg(script).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }

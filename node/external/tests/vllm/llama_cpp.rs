@@ -210,7 +210,7 @@ fn each_family_agrees_with_transformers_in_16_and_in_4_bits() {
     let directory = tempfile::tempdir().unwrap();
     let Some((options, python)) = options(directory.path()).zip(starling_fixtures::engine_python()) else { return };
     let script = |action: &str| {
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/python/family_references.py");
+        let file = starling_fixtures::repository().join("tests/python/family_references.py");
         let output = Command::new(&python).arg("-B").arg(file).arg(action).arg(directory.path()).output().unwrap();
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     };

@@ -32,7 +32,7 @@ fn patience() -> Duration {
 
 /// A file of the tiny Llama that the program has built in.
 pub(crate) fn embedded(name: &str) -> Vec<u8> {
-    std::fs::read(Path::new(env!("CARGO_MANIFEST_DIR")).join("../embedded").join(name)).unwrap()
+    std::fs::read(starling_fixtures::repository().join("node/embedded").join(name)).unwrap()
 }
 
 fn serialize(tensors: &[(String, Vec<usize>, Vec<f32>)], metadata: HashMap<String, String>) -> Vec<u8> {

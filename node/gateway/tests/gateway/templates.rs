@@ -16,7 +16,7 @@ const MESSAGES: &str = "/v1/messages";
 const RESULT_OPEN: &str = "<|tool_response>";
 
 pub(super) fn goldens() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("../../tests/goldens")
+    starling_fixtures::repository().join("tests/goldens")
 }
 
 fn text(value: &Value) -> &str {
