@@ -107,7 +107,7 @@ mod tests {
 
     #[test]
     fn the_modules_whose_messages_are_left_out_exist() {
-        let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+        let crates = Path::new("..");
         for target in OF_OTHERS.iter().filter(|target| !target.starts_with("starling_node::")) {
             let (name, module) = target.split_once("::").unwrap_or((target, "lib"));
             let path = crates.join(name.trim_start_matches("starling_")).join("src").join(module.replace("::", "/"));

@@ -87,9 +87,9 @@ mod tests {
     #[test]
     fn the_command_reference_is_current() {
         let page = HEAD.to_owned() + &section(&Cli::command(), "starling");
-        let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/commands.md");
+        let file = Path::new("../docs/reference/commands.md");
         if std::env::var_os("UPDATE_REFERENCE").is_some() {
-            std::fs::write(&file, &page).unwrap();
+            std::fs::write(file, &page).unwrap();
         }
         assert!(std::fs::read_to_string(file).unwrap() == page, "run `make reference`");
     }

@@ -157,7 +157,7 @@ mod tests {
         let mut generated = written.clone();
         starling_api::openapi::generate_into(&mut generated);
         if std::env::var_os("UPDATE_OPENAPI").is_some() {
-            let file = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/openapi.json");
+            let file = "../../docs/openapi.json";
             return std::fs::write(file, pretty(&generated, 0) + "\n").unwrap();
         }
         assert!(generated == written, "docs/openapi.json is out of date: run `make openapi`");
