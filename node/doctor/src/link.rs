@@ -10,7 +10,7 @@ use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::{BlobCall, BlobReply, Service};
 use starling_protocol::{Hash, ModelName, NodeId};
 use std::time::Duration;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout_at};
 
 /// Holders that are asked: the rollouts and weights of this node have two or three.
 const PEERS_MAX: usize = 3;
@@ -18,6 +18,8 @@ const PEERS_MAX: usize = 3;
 const QUESTIONS: usize = 4;
 /// Limit for one chunk of weights. What has not come by then was slow.
 const CHUNK_LIMIT: Duration = Duration::from_secs(2);
+/// Limit for one peer. It ends before the check's limit, so that a stalled peer does not hide the other links.
+const PEER_LIMIT: Duration = super::CHECK_LIMIT.saturating_sub(Duration::from_millis(100));
 /// Weights that take longer hold up each step more than its training.
 const STEP_MAX: Duration = Duration::from_secs(60);
 
@@ -104,33 +106,41 @@ where
 }
 
 async fn measure(node: &Node, peer: NodeId, manifests: &[&Manifest]) -> Option<LinkSpeed> {
-    let mut delay = None;
+    let ping = || async { node.core.blobs().missing_at(peer, Vec::new()).await.is_ok() };
+    let deadline = Instant::now() + PEER_LIMIT;
+    let delay = latency(ping, deadline).await?;
+    let rate = timeout_at(deadline, bandwidth(node, peer, manifests, delay)).await.ok().flatten();
+    Some(LinkSpeed { peer: peer.short(), delay, rate })
+}
+
+/// The shortest round trip of `ping`, which says whether the peer responded. `None` if it never did by the `deadline`.
+async fn latency<F: Future<Output = bool>>(ping: impl Fn() -> F, deadline: Instant) -> Option<Duration> {
+    let mut round_trips = Vec::new();
     for _ in 0..QUESTIONS {
         let begun = Instant::now();
-        node.core.blobs().missing_at(peer, Vec::new()).await.ok()?;
-        delay = Some(delay.map_or(begun.elapsed(), |least: Duration| least.min(begun.elapsed())));
+        if timeout_at(deadline, ping()).await != Ok(true) {
+            break;
+        }
+        round_trips.push(begun.elapsed());
     }
-    let delay = delay?;
+    round_trips.into_iter().min()
+}
+
+/// Bytes a second from `peer`, whose round trip takes `delay`.
+async fn bandwidth(node: &Node, peer: NodeId, manifests: &[&Manifest], delay: Duration) -> Option<f64> {
     let get =
         |chunk| node.core.transport().call(peer, Service::Blobs, encode(&BlobCall::Get(chunk)).into(), CHUNK_LIMIT);
     let download = |chunk| async move { BlobReply::chunk_in(&get(chunk).await.ok()?).map(<[u8]>::to_vec) };
-    let chunk = full_chunk(manifests, download).await;
+    let chunk = full_chunk(manifests, download).await?;
     let begun = Instant::now();
-    let rate = match chunk {
-        Some(chunk) => {
-            let answer = get(chunk).await;
-            let len = answer.as_ref().map(|answer| BlobReply::chunk_in(answer).map(<[u8]>::len));
-            let took = begun.elapsed().saturating_sub(delay).as_secs_f64().max(1e-4);
-            match len {
-                Ok(Some(len)) => Some(len as f64 / took),
-                Err(_) if begun.elapsed() >= CHUNK_LIMIT => Some(CHUNK_LEN_BYTES as f64 / CHUNK_LIMIT.as_secs_f64()),
-                // A call that failed early says nothing about the bandwidth.
-                Ok(None) | Err(_) => None,
-            }
-        }
-        None => None,
-    };
-    Some(LinkSpeed { peer: peer.short(), delay, rate })
+    let answer = get(chunk).await;
+    let took = begun.elapsed().saturating_sub(delay).as_secs_f64().max(1e-4);
+    match answer {
+        Ok(answer) => Some(BlobReply::chunk_in(&answer)?.len() as f64 / took),
+        Err(_) if begun.elapsed() >= CHUNK_LIMIT => Some(CHUNK_LEN_BYTES as f64 / CHUNK_LIMIT.as_secs_f64()),
+        // A call that failed early says nothing about the bandwidth.
+        Err(_) => None,
+    }
 }
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
@@ -164,7 +174,8 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             false => Outcome::Fine(message),
         });
         if line.rate.is_none() {
-            let why = format!("the bandwidth to {} is unknown, because it sent no weights of 1 MiB or more", line.peer);
+            let peer = &line.peer;
+            let why = format!("the bandwidth to {peer} is unknown: the doctor could not get 1 MiB of weights from it");
             outcomes.push(Outcome::NotMeasured(why));
         }
     }
@@ -226,6 +237,21 @@ mod tests {
         }
         assert_eq!(full_chunk(&[&small], download).await, None);
         assert_eq!(full_chunk(&[&files], |_| ready(None)).await, None);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_slow_peer_keeps_its_latency_and_a_stalled_one_ends_before_the_check() {
+        let slow = Duration::from_millis(1500);
+        for (round_trip, expected) in [(slow, Some(slow)), (Duration::from_secs(60), None)] {
+            let begun = Instant::now();
+            let ping = || async {
+                tokio::time::sleep(round_trip).await;
+                true
+            };
+            assert_eq!(latency(ping, begun + PEER_LIMIT).await, expected);
+            assert!(begun.elapsed() < super::super::CHECK_LIMIT);
+        }
+        assert_eq!(latency(|| ready(false), Instant::now() + PEER_LIMIT).await, None);
     }
 
     #[test]
