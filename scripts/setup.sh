@@ -85,11 +85,14 @@ free_disk_mib() {
 }
 
 check_cache_disk() {
-  local cache="${XDG_CACHE_HOME:-$HOME/.cache}" free_mib
-  [ ! -d "$cache/starling/engine-cpu" ] || return 0
+  local cache="${XDG_CACHE_HOME:-$HOME/.cache}" needed_mib=$cache_disk_mib free_mib
+  local engines="$cache/starling/engine-cpu"
+  # engine_cpu.sh writes this file last.
+  [ ! -e "$engines/.requirements" ] || return 0
+  [ ! -d "$engines" ] || needed_mib=$((needed_mib - $(du -sm "$engines" | cut -f1)))
   free_mib="$(free_disk_mib "$cache")"
-  [ "$free_mib" -ge $cache_disk_mib ] ||
-    refuse "expected $cache_disk_mib MiB of free disk space for vLLM and PyTorch in $cache, found $free_mib MiB." \
+  [ "$free_mib" -ge $needed_mib ] ||
+    refuse "expected $needed_mib MiB of free disk space for vLLM and PyTorch in $cache, found $free_mib MiB." \
       "Free some, or use another disk: export XDG_CACHE_HOME=DIRECTORY"
 }
 
@@ -123,8 +126,8 @@ check_memory() {
 check_rust
 check_libclang_path
 check_packages
-if [ "${1:-}" = --test ] && [ ! -d "$target/venv" ]; then
-  check_disk $test_disk_mib
+if [ "${1:-}" = --test ]; then
+  [ -d "$target/venv" ] || check_disk $test_disk_mib
   check_cache_disk
 fi
 if [ ! -e "$target/release/starling" ]; then

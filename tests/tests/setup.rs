@@ -87,6 +87,8 @@ fn the_disk_of_the_cache_directory_is_checked_too() -> anyhow::Result<()> {
     let (has_passed, output) = setup_with("--test", &variables, "df", disks)?;
     ensure!(!has_passed && output.contains("found 900 MiB") && output.contains("export XDG_CACHE_HOME="), "{output}");
     std::fs::create_dir_all(cache.path().join("starling/engine-cpu"))?;
+    ensure!(!setup_with("--test", &variables, "df", disks)?.0, "an interrupted installation still needs its space");
+    std::fs::write(cache.path().join("starling/engine-cpu/.requirements"), "")?;
     let (has_passed, output) = setup_with("--test", &variables, "df", disks)?;
     ensure!(has_passed, "{output}");
     Ok(())
