@@ -149,7 +149,8 @@ homes() { ignored homes; }
 # The tests that call `check_timing`, and those that measure nothing but times.
 timing() {
   STARLING_TEST_TIMING=1 cargo test --release --locked --workspace --test integration -- --include-ignored --test-threads=1 \
-    a_node_sends_as_much_as_it_may streams_to_a_former_life heartbeats_and_short_calls_pass a_node_ends_in_time four_servers_compute
+    a_node_sends_as_much_as_it_may streams_to_a_former_life heartbeats_and_short_calls_pass a_node_ends_in_time four_servers_compute \
+    each_page_says_what_the_node_says
 }
 pool_tests() { PATH="$target/release:$PATH" python3 tests/python/pools.py "$@"; }
 shared_steps() {
@@ -227,7 +228,7 @@ subject() {
     browser) echo "${learning[@]}" examples/python/browser.py node/external/src/torch tests/python/images.py ;;
     publish) echo storage node/core/src/{blobs,leader/publish.rs} tests/tests/publish.rs ;;
     homes) echo node/mesh node/transport node/swim tests/tests/homes.rs ;;
-    timing) echo node/mesh node/agents node/core/src/client tests/tests/{life,throughput}.rs ;;
+    timing) echo node/mesh node/agents node/core/src/client node/daemon/src/dashboard/web tests/tests/{life,throughput}.rs ;;
     large_tasks) echo node/job protocol/src/task{,.rs} node/core/src/{task_sets.rs,blobs,client/long_tasks.rs} tests/tests/large_tasks.rs ;;
     long_jobs) echo storage node/core/src/consensus protocol/src/{control,consumed,job_state}.rs node/core/tests/consensus ;;
     shared_steps | former_release) echo node/compute/src/train node/core/src/leader/sharing protocol/src/shared_step tests/tests/shared_steps.rs tests/python/pools.py ;;

@@ -10,6 +10,8 @@ const { chromium } = packages("playwright-core");
 const AXE = readFileSync(packages.resolve("axe-core/axe.min.js"), "utf8");
 
 export const PATIENCE = Number(process.env.STARLING_TEST_PATIENCE ?? 1);
+const IS_TIMED = "STARLING_TEST_TIMING" in process.env;
+const DETAILS_DELAY_MS = 200;
 export const FACTS = JSON.parse(process.env.FACTS ?? "{}");
 /** Every page of the dashboard, about what the test has made. */
 export const PAGES = [
@@ -31,9 +33,24 @@ export function ensure(holds, ...seen) {
   if (!holds) throw new Error(`seen: ${inspect(seen, { depth: 6 })}`);
 }
 
+/** A limit of time that holds only on an idle machine, like `check_timing` in the Rust tests. */
+export function checkTiming(holds, ...seen) {
+  if (IS_TIMED) ensure(holds, ...seen);
+  else if (!holds) console.error(`too slow, which counts only with STARLING_TEST_TIMING: ${inspect(seen)}`);
+}
+
+/** Delays what a page loads after its first drawing, so that a check that does not wait for it fails in every run. */
+function delayDetails(delayMs) {
+  const real = globalThis.fetch.bind(globalThis);
+  globalThis.fetch = async (url, init) => {
+    if (init?.method !== "POST") await new Promise((done) => setTimeout(done, delayMs));
+    return real(url, init);
+  };
+}
+
 /** Repeats `check` until it holds. Pages follow a mesh whose leadership moves to the server that has measured itself faster. */
 export async function eventually(check) {
-  const end = Date.now() + 5000 * PATIENCE;
+  const end = Date.now() + 20_000 * PATIENCE;
   for (;;) {
     try {
       return await check();
@@ -71,6 +88,7 @@ export async function browser() {
         reducedMotion: "reduce",
       });
       context.setDefaultTimeout(20_000 * PATIENCE);
+      if (!IS_TIMED) await context.addInitScript(delayDetails, DETAILS_DELAY_MS);
       const page = await context.newPage();
       if (process.env.PAGE_FILES) await context.route(/\/dashboard(\/.*\.(js|css|svg))?$/, fresh);
       const faults = [];
@@ -96,6 +114,13 @@ export async function show(page, name) {
     location.hash = hash;
   }, `#/${name}`);
   await page.locator(`main[data-page="${name}"] h1`).waitFor();
+}
+
+/** Waits for what the open page loads after its first drawing. */
+export async function loaded(page) {
+  // The previews of tasks have no placeholder to wait for.
+  await page.waitForTimeout(DETAILS_DELAY_MS + 200);
+  await page.waitForFunction(() => !/Reading[a-z ]* …/.test(document.querySelector("main").textContent));
 }
 
 /** Puts into `found` what a screen reader, or a reader who needs contrast, would stumble over. */

@@ -1,6 +1,6 @@
 // Pages of made-up answers: markup wherever strangers may write, and a mesh of a thousand nodes and jobs.
 
-import { FACTS, PAGES, browser, ensure, picture, run, show } from "./browser.mjs";
+import { FACTS, PAGES, browser, checkTiming, ensure, eventually, loaded, picture, run, show } from "./browser.mjs";
 
 const { link } = FACTS;
 const MARKUP = '<img src=x onerror="globalThis.hacked=1"><script>globalThis.hacked=1</script>';
@@ -84,15 +84,17 @@ await run({
     await page.locator("h1").waitFor();
     for (const name of PAGES) {
       await show(page, name);
-      await page.waitForTimeout(300);
+      await loaded(page);
       await picture(page, `markup-${name}`);
-      const seen = await page.evaluate(() => ({
-        hacked: globalThis.hacked,
-        made: document.querySelectorAll("#page img[src=x], #page script").length,
-        text: document.querySelector("main")?.textContent?.includes("<img src=x"),
-      }));
-      // The list of models has nothing but names that nodes have checked.
-      ensure(seen.hacked === undefined && seen.made === 0 && (seen.text || name === "model"), name, seen);
+      await eventually(async () => {
+        const seen = await page.evaluate(() => ({
+          hacked: globalThis.hacked,
+          made: document.querySelectorAll("#page img[src=x], #page script").length,
+          text: document.querySelector("main")?.textContent?.includes("<img src=x"),
+        }));
+        // The list of models has nothing but names that nodes have checked.
+        ensure(seen.hacked === undefined && seen.made === 0 && (seen.text || name === "model"), name, seen);
+      });
     }
     ensure(!faults.length, faults);
     await context.close();
@@ -156,7 +158,7 @@ await run({
       }
       const median = times.sort((a, b) => a - b)[7];
       console.error(`${name}: an update of 1,000 rows is drawn after ${median.toFixed(0)} ms`);
-      ensure(median < 100 * Number(process.env.STARLING_TEST_PATIENCE ?? 1), name, times);
+      checkTiming(median < 100, name, times);
       await page.locator("input[type=search]").fill("f0000003");
       await page.getByText("1 row of 1000").waitFor();
       ensure((await page.locator("tbody tr").count()) === 1, await page.locator("tbody").innerText());

@@ -1,6 +1,18 @@
 // Each page of a mesh that trains: whole, without errors, readable for everybody, and as true as the status.
 
-import { FACTS, PAGES, PATIENCE, barriers, browser, ensure, eventually, picture, run, show } from "./browser.mjs";
+import {
+  FACTS,
+  PAGES,
+  barriers,
+  browser,
+  checkTiming,
+  ensure,
+  eventually,
+  loaded,
+  picture,
+  run,
+  show,
+} from "./browser.mjs";
 
 const { link, client, http, token, job, model, rollout } = FACTS;
 
@@ -27,14 +39,13 @@ await run({
     );
     const first = Number(await page.locator("#page").getAttribute("data-since"));
     console.error(`first page after ${first} ms`);
-    // A fifth of a second where nothing else runs; tests share their machine.
-    ensure(first < 1000 * PATIENCE, first);
+    checkTiming(first < 1000, first);
   },
   async "each page is whole"() {
     const found = {};
     for (const name of PAGES) {
       await show(page, name);
-      await page.waitForTimeout(300);
+      await loaded(page);
       await picture(page, name);
       await barriers(page, name, found);
       await eventually(async () =>
@@ -54,7 +65,7 @@ await run({
       await page.setViewportSize({ width, height: 900 });
       for (const name of PAGES) {
         await show(page, name);
-        await page.waitForTimeout(200);
+        await loaded(page);
         await picture(page, `${name}-${dark ? "dark" : width}`);
         await eventually(async () => {
           const wide = await page.evaluate(() => document.documentElement.scrollWidth);
@@ -68,10 +79,13 @@ await run({
     ensure(!faults.length, faults);
   },
   async "what the pages say is what the status says"() {
-    const [status, { jobs }] = [await admin("status"), await admin("jobs")];
+    const { jobs } = await admin("jobs");
     await show(page, "now");
-    const now = await page.locator("main").innerText();
-    ensure(now.includes(`${status.members.length} nodes, ${status.connected.length} connected`), now, status.members);
+    await eventually(async () => {
+      const { members, connected } = await admin("status");
+      const now = await page.locator("main").innerText();
+      ensure(now.includes(`${members.length} nodes, ${connected.length} connected`), now, members);
+    });
     await show(page, `job/${model}/${job}`);
     await eventually(async () => {
       const steps = Number((await page.locator("h1").innerText()).match(/step (\d+) of/)?.[1]);
@@ -79,8 +93,11 @@ await run({
       ensure(jobs[0].steps <= steps && steps <= later[0].steps + 1, jobs[0].steps, steps, later[0].steps);
     });
     await show(page, "mesh");
-    const rows = await page.locator("tbody tr").count();
-    ensure(rows === status.members.length, rows, status.members);
+    await eventually(async () => {
+      const { members } = await admin("status");
+      const rows = await page.locator("tbody tr").count();
+      ensure(rows === members.length, rows, members);
+    });
     await show(page, `model/${model}`);
     await eventually(async () => {
       const [leads, { leader }] = [await page.locator("h1").innerText(), (await admin("status")).models[0]];
@@ -123,12 +140,23 @@ await run({
   async "an episode shows its conversation and its tokens"() {
     await show(page, `episode/${rollout}`);
     const told = await admin(`rollouts/${rollout}`);
-    await page.locator(".tokens .trained").last().waitFor();
-    const trained = await page.locator("p.tokens:not(.legend) .trained").count();
+    // The legend has the same classes, and is there before the tokens are.
+    const tokens = page.locator("p.tokens:not(.legend)");
+    await tokens.locator("span").first().waitFor();
+    const trained = await tokens.locator(".trained").count();
     const mask = told.rollout.timelines[0].loss_mask;
     ensure(trained === mask.filter(Boolean).length, trained, mask);
-    const said = await page.locator(".talk li.model p").first().textContent();
-    ensure(said === told.messages[0].find((m) => m.turn !== null && m.content).content, said, told.messages[0]);
+    // The model samples, so a completion may have no text.
+    for (const [kind, isSampled] of [
+      ["given", false],
+      ["model", true],
+    ]) {
+      const messages = told.messages[0].filter((message) => (message.turn !== null) === isSampled);
+      const shown = page.locator(`.talk li.${kind}`);
+      ensure(messages.length > 0 && (await shown.count()) === messages.length, kind, messages);
+      const texts = await shown.locator("p:not(.thoughts)").allTextContents();
+      ensure(texts.join("") === messages.map((message) => message.content).join(""), texts, messages);
+    }
   },
   async "pages show the leader's work, the job's settings, tasks, advantages and the advice to add a witness"() {
     await show(page, "now");

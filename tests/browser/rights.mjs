@@ -1,21 +1,13 @@
 // What each kind of link may do, what other programs' pages can do with the cookie, and each action.
 
 import { createServer } from "node:http";
-import { FACTS, PAGES, browser, ensure, looks, picture, run, show } from "./browser.mjs";
+import { FACTS, PAGES, browser, ensure, eventually, looks, picture, run, show } from "./browser.mjs";
 
 const { link, readers, http, token, job, model, rollout } = FACTS;
 
 async function admin(route) {
   const answer = await fetch(`${http}/starling/v1/${route}`, { headers: { authorization: `Bearer ${token}` } });
   return answer.json();
-}
-
-async function until(what, check) {
-  for (let i = 0; i < 200; i++) {
-    if (await check()) return;
-    await new Promise((done) => setTimeout(done, 100));
-  }
-  throw new Error(`not in time: ${what}`);
 }
 
 /** Presses a button, and the one that confirms. */
@@ -140,10 +132,10 @@ await run({
   async "shut a member out"() {
     await show(page, "mesh");
     await act(page, /^Revoke node/, "Ban it", "is banned");
-    await until(
-      "it is banned",
-      async () => Object.keys((await admin("members")).models[0].roster.shut_out).length === 1,
-    );
+    await eventually(async () => {
+      const { roster } = (await admin("members")).models[0];
+      ensure(Object.keys(roster.shut_out).length === 1, roster);
+    });
     await page.getByText("banned").first().waitFor();
   },
   async "a refusal is shown in the node's words"() {
