@@ -10,6 +10,7 @@ pub mod lifecycle;
 pub mod metrics;
 mod nearest;
 pub mod node;
+mod proposal;
 pub mod reach;
 pub mod serving;
 mod submission;

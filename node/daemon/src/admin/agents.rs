@@ -3,6 +3,7 @@
 use crate::error::AdminError;
 use crate::nearest::hint;
 use crate::node::Node;
+use crate::proposal;
 use axum::body::Bytes;
 use futures::future::join_all;
 use starling_agents::Program;
@@ -58,10 +59,17 @@ pub(crate) async fn change(node: Node, request: AgentsChange) -> Result<AgentsRe
         if let Some((_, why)) = tried.take_if(|(revision, _)| *revision == now.revision) {
             return Err(AdminError::conflict(why));
         }
+        // That change may be this order itself, whose response was lost. A new order would go back twice.
+        if tried.is_some() && matches!(request.change, Change::Rollback { to: None }) {
+            return Err(AdminError::conflict(
+                "the deployed agents changed during the rollback, so it may already have taken effect: check `starling \
+                 agent list` before you repeat it",
+            ));
+        }
         let (revision, change) = (now.revision, request.change.clone());
         let order = Order { model: model.clone(), revision, at: (core.clock())(), change };
         let entry = ControlEntry::AgentOrdered(Box::new(SignedOrder::seal(order, &**core.signer())));
-        match core.models().propose(&model, entry).await {
+        match proposal::commit(core, &model, entry).await {
             Ok(()) => break,
             Err(LeaderError::Refused(why)) => tried = Some((revision, why)),
             Err(e) => return Err(AdminError::failed(e)),

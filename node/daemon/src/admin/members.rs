@@ -2,7 +2,8 @@
 
 use crate::error::AdminError;
 use crate::node::Node;
-use crate::reach;
+use crate::{proposal, reach};
+use futures::future::join_all;
 use starling_api::types::members::{
     Invitation, MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest,
     ModelMembers, TicketQuery, TicketResponse,
@@ -139,13 +140,18 @@ pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersC
     let outs = |model: &ModelName| -> BTreeSet<NodeId> {
         authorization.roster(model).map(|roster| roster.shut_out.keys().copied().collect()).unwrap_or_default()
     };
-    let mut decided = Vec::new();
+    let mut decisions = Vec::new();
     for model in &models {
         let before = outs(model);
-        let result = core.decide(model, change.clone(), signer).await;
-        let shut_out: Vec<NodeId> = outs(model).difference(&before).copied().collect();
-        decided.push((model, result, shut_out));
+        let decision = proposal::decide(core, model, &change, signer);
+        decisions.push(async move {
+            let result = decision.await;
+            let shut_out: Vec<NodeId> = outs(model).difference(&before).copied().collect();
+            (model, result, shut_out)
+        });
     }
+    // A model that waits for a leader must not delay a ban for the other models.
+    let decided = join_all(decisions).await;
     if let Some((_, Err(why), _)) = decided.first().filter(|_| decided.iter().all(|(_, result, _)| result.is_err())) {
         return Err(refused(why));
     }
@@ -212,12 +218,15 @@ fn known_node(node: &Node, id: &str) -> Result<NodeId, AdminError> {
     }
     let rosters = rosters(node);
     let of_rosters = rosters.iter().flat_map(|r| r.owners.iter().chain(r.members.keys()).chain(r.shut_out.keys()));
-    let known: BTreeSet<NodeId> = of_rosters.copied().chain(node.core.membership().records().into_keys()).collect();
+    let membership = node.core.membership();
+    // A newcomer is live, and so in the member list, before its record arrives.
+    let of_mesh = membership.live().into_iter().chain(membership.records().into_keys());
+    let known: BTreeSet<NodeId> = of_rosters.copied().chain(of_mesh).collect();
     let mut fitting = known.into_iter().filter(|node| !id.is_empty() && node.to_string().starts_with(id));
     match (fitting.next(), fitting.next()) {
         (Some(node), None) => Ok(node),
         (None, _) => Err(AdminError::bad(format!(
-            "node: expected the id of one, or its beginning, as in `starling member list`, got {id:?}"
+            "node: expected an id from `starling member list`, or a prefix of one, got {id:?}, which matches no node"
         ))),
         (Some(_), Some(_)) => Err(AdminError::bad(format!("node: expected more of the id, {id:?} fits several"))),
     }

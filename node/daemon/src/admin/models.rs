@@ -4,6 +4,7 @@ use super::export;
 use super::versions::Version;
 use crate::error::AdminError;
 use crate::node::Node;
+use crate::proposal;
 use crate::waits;
 use futures::TryFutureExt;
 use starling_api::adapter_base;
@@ -99,7 +100,7 @@ pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) ->
             ControlEntry::ModelMoved { servers: found.collect::<Result<_, _>>()? }
         }
     };
-    core.models().propose(&model, entry).await.map_err(|e| match e {
+    proposal::commit(core, &model, entry).await.map_err(|e| match e {
         LeaderError::UnknownModel(_) => AdminError::missing(e),
         LeaderError::Refused(_) => AdminError::conflict(e),
         LeaderError::NoLeader { .. } => AdminError::failed(e),

@@ -15,6 +15,7 @@ pub(crate) use rows::preview;
 
 use crate::error::AdminError;
 use crate::node::Node;
+use crate::proposal;
 use crate::serving::model_files;
 use architecture::Architecture;
 use job_models::JobModel;
@@ -205,7 +206,7 @@ pub(crate) async fn stop(node: Node, job: JobId) -> Result<JobStopped, AdminErro
         let waits = state.is_some_and(|s| s.borrow().jobs.iter().any(|j| j.job == job && j.end.is_none()));
         if waits || a.running_job == Some(job) {
             let entry = ControlEntry::JobEnded { job, end: JobEnd::Stopped };
-            node.core.models().propose(&a.model, entry).await.map_err(AdminError::failed)?;
+            proposal::commit(&node.core, &a.model, entry).await.map_err(AdminError::failed)?;
             return Ok(JobStopped { job, end: JobEnd::Stopped });
         }
     }

@@ -4,6 +4,7 @@ mod config;
 
 use crate::config::settings::model_source;
 use crate::node::Node;
+use crate::proposal;
 use crate::submission::submit_job;
 use async_trait::async_trait;
 use axum::body::Bytes;
@@ -144,7 +145,7 @@ impl Training for NodeTraining {
     async fn stop(&self) -> Result<(), String> {
         let Some(Bound { model, job }) = self.bound().clone() else { return Ok(()) };
         let entry = ControlEntry::JobEnded { job, end: JobEnd::Stopped };
-        self.node.core.models().propose(&model, entry).await.map_err(|e| e.to_string())
+        proposal::commit(&self.node.core, &model, entry).await.map_err(|e| e.to_string())
     }
 
     async fn keep_code(&self, archive: Bytes) -> Result<String, String> {
