@@ -36,6 +36,6 @@ note_skipped() { printf '%s\t%s\n' "$1" "$2" >>"$STARLING_TEST_SKIPPED"; }
 finish() {
   sort -u "$STARLING_TEST_SKIPPED" | awk -F '\t' '$1 != why { why = $1; print "test: skipped, because " why } { print "  " $2 }'
   # The output of a failed test is far above by now, where a log that keeps only its end would lose it.
-  [ "$1" -eq 0 ] || sed -n '/^ *Summary \[/,$p' "$target/tests.log" | tail -n 60
+  [ "$1" -eq 0 ] || sed -n '/^ *Summary \[/,$p' "$target/tests.log" | grep -vE '^ *$|Z +INFO ' | tail -n 60
   exit "$1"
 }

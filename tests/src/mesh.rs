@@ -282,6 +282,14 @@ impl TestMesh {
         views
     }
 
+    /// Waits for [`Self::leader`]. A handover may follow any step, and no server leads while it lasts.
+    ///
+    /// # Errors
+    /// When no server leads in time.
+    pub async fn wait_for_leader(&self) -> anyhow::Result<usize> {
+        until("a server leads", MEET_LIMIT, async || self.leader().await.ok_or_else(|| "none".to_owned())).await
+    }
+
     /// Waits until each server knows that there are as many voters as servers.
     ///
     /// # Errors

@@ -196,7 +196,7 @@ async fn an_open_page_names_what_is_lost_and_forgets_it_after() -> anyhow::Resul
     mesh.add("client-1", Role::rust_agent(2)?).await?;
     let (job, rollout) = trained(&mesh, "lost", 2).await?;
     mesh.all_vote(LIMIT).await?;
-    let leader = mesh.leader().await.context("somebody leads")?;
+    let leader = mesh.wait_for_leader().await?;
     let own = (leader + 1) % 3;
     let facts = json!({
         "link": link(&mesh, own, &["--read-only", "--with-texts"]).await?,

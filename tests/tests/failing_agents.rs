@@ -170,19 +170,20 @@ async fn agents_that_hang_hold_up_no_step() -> anyhow::Result<()> {
     })
     .await?;
     mesh.add("quick", Role::rust_agent(4)?).await?;
-    let mut hedged = 0;
     until("the job ends", LIMIT, async || {
         let model = mesh[0].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
-        hedged = hedged.max(model["ledger"]["hedged"].as_u64().unwrap_or(0));
         let ended =
             model["jobs"].as_array().into_iter().flatten().any(|j| j["job"] == job.as_str() && !j["end"].is_null());
         if ended { Ok(()) } else { Err(model.to_string()) }
     })
     .await?;
     let status = mesh[slow].cli_json(&["status"]).await?;
-    ensure!(hedged >= 1 && status["agents"]["ended"] == 0, "{hedged} hedged; {}", status["agents"]);
     mesh.stop_all().await?;
-    mesh.read_stores()?.ensure_clean()?;
+    let report = mesh.read_stores()?;
+    report.ensure_clean()?;
+    let unused = report.steps.values().filter_map(|step| step.metrics.unused.as_ref());
+    let hedged: u64 = unused.map(|unused| unused.second_runs).sum();
+    ensure!(hedged >= 1 && status["agents"]["ended"] == 0, "{hedged} hedged; {}", status["agents"]);
     mesh.passed();
     Ok(())
 }

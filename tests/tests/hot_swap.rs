@@ -66,6 +66,8 @@ async fn agents_are_swapped_under_load_and_a_broken_one_goes_back_by_itself() ->
     let (old, new) = (old?, new?);
     let refused = mesh[1].cli(&["agent", "deploy", &old.display().to_string()]).await?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("may not deploy for this job"), "{refused:?}");
+    // A paused server never takes the lead. A handover could revoke leases, and would restart the count of failures.
+    mesh[1].cli_json(&["node", "pause"]).await?;
 
     // The new file makes another bundle, as the folder's name is not part of the archive.
     std::fs::write(new.join("notes.txt"), "new")?;

@@ -101,7 +101,7 @@ async fn train(name: &str, set_mib: usize, long_mib: usize) -> anyhow::Result<()
         mesh.reach(mesh.version().await + 4, LIMIT).await?;
         if worker {
             // A server that is still copying the set has to lead all the same.
-            let (leader, begun) = (mesh.leader().await.context("a leader")?, Instant::now());
+            let (leader, begun) = (mesh.wait_for_leader().await?, Instant::now());
             mesh.kill(leader)?;
             mesh.reach(mesh.version().await + 2, LIMIT).await?;
             eprintln!("two steps of the next leader after {:.1?}", begun.elapsed());

@@ -38,7 +38,11 @@ async fn every_command_tells_its_facts_as_json() -> anyhow::Result<()> {
     ensure!(roles.contains(&&json!(["client"])), "{roles:?}");
 
     let id = mesh.submit(0, &job("life")).await?;
-    let jobs = mesh[1].cli_json(&["job", "list"]).await?;
+    let jobs = until("the second server lists the job", LIMIT, async || {
+        let jobs = mesh[1].cli_json(&["job", "list"]).await.map_err(|e| format!("{e:#}"))?;
+        if jobs["jobs"][0].is_null() { Err(jobs.to_string()) } else { Ok(jobs) }
+    })
+    .await?;
     ensure!(jobs["jobs"][0]["job"] == id.as_str() && jobs["jobs"][0]["end"].is_null(), "{jobs}");
     mesh.reach(2, LIMIT).await?;
     let client = until("the client's agents have ended episodes", LIMIT, async || {

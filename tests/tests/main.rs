@@ -43,6 +43,7 @@ mod setup;
 mod shared_steps;
 mod size;
 mod supervised;
+mod test_peer;
 mod throughput;
 mod two_models;
 mod upgrade;

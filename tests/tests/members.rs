@@ -1,5 +1,6 @@
 //! Who may do what, with real nodes: tickets that invite, one that leaks, and an owner whose machine is lost.
 
+use crate::test_peer::TestPeer;
 use anyhow::{Context, ensure};
 use serde_json::Value;
 use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, until};
@@ -26,6 +27,15 @@ async fn until_doing(node: &TestNode, words: &[&str]) -> anyhow::Result<()> {
         let status = node.admin("/status").await.map_err(|e| format!("{e:#}"))?;
         let doing = status["doing"].to_string();
         if words.iter().all(|word| doing.contains(word)) { Ok(()) } else { Err(doing) }
+    })
+    .await
+}
+
+async fn until_listed_as_stranger(node: &TestNode, id: &str) -> anyhow::Result<()> {
+    until(&format!("{} lists {id}", node.name()), LIMIT, async || {
+        let listed = node.admin("/members").await.map_err(|e| format!("{e:#}"))?;
+        let strangers = listed["strangers"].to_string();
+        if strangers.contains(id) { Ok(()) } else { Err(strangers) }
     })
     .await
 }
@@ -157,9 +167,7 @@ async fn a_lost_owner_is_replaced_by_the_spare_key() -> anyhow::Result<()> {
     let lost = mesh[0].id().to_owned();
     mesh.kill(0)?;
 
-    // The other servers go on, and none of them can decide anything.
-    until("another server leads", LIMIT, async || mesh.leader().await.map(drop).ok_or_else(|| "none".to_owned()))
-        .await?;
+    // None of the other servers can decide anything. They are still electing a leader, for which the import waits.
     let refused = mesh[1].cli(&["revoke", &lost]).await?;
     ensure!(refused.code == Some(1) && refused.stderr.contains("only an owner decides this"), "{refused:?}");
     std::fs::write(mesh.root().join("other"), "hello")?;
@@ -181,8 +189,24 @@ async fn a_lost_owner_is_replaced_by_the_spare_key() -> anyhow::Result<()> {
     until_doing(&mesh[guest], &["this node is a volunteer, and waits for a job"]).await?;
     let (_, message) = run(&mesh[guest], &["ticket"]).await?;
     ensure!(message.contains("this node is not authorized, so it cannot invite"), "{message}");
+    until_listed_as_stranger(&mesh[1], mesh[guest].id()).await?;
     run(&mesh[1], &["member", "invite", &mesh[guest].id()[..8]]).await?;
     until_voters(&mesh[1], &[&mesh[1], &mesh[2], &mesh[guest]]).await?;
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_listed_node_can_be_invited_before_its_record_arrives() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("newcomer")?;
+    mesh.add("owner", Role::Server).await?;
+    let (public, _) = run(&mesh[0], &["ticket", "--strangers"]).await?;
+    let newcomer = TestPeer::join(&public.parse()?, Duration::ZERO).await?;
+    let id = newcomer.id().to_string();
+    until_listed_as_stranger(&mesh[0], &id).await?;
+    let invited = mesh[0].cli_json(&["member", "invite", &id[..8]]).await?;
+    ensure!(invited["change"].to_string().contains(&id), "{invited}");
+    newcomer.leave().await;
     mesh.passed();
     Ok(())
 }

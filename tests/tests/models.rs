@@ -142,3 +142,29 @@ async fn trained(mesh: &TestMesh, what: &str, wanted: impl Fn(&Value) -> bool) -
     })
     .await
 }
+
+#[tokio::test]
+async fn commands_wait_for_the_next_leader() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("next-leader")?;
+    for server in ["first", "second", "third"] {
+        mesh.add(server, Role::Server).await?;
+    }
+    mesh.meet().await?;
+    let job = mesh.submit(0, &Job::tiny("next-leader", 1000)).await?;
+    mesh.all_vote(LIMIT).await?;
+    let leader = mesh.wait_for_leader().await?;
+    let follower = (leader + 1) % 3;
+    let until_job_has = async |mesh: &TestMesh, field: &str, value: &str| {
+        until(&format!("the job's `{field}` is {value}"), LIMIT, async || {
+            let jobs = mesh[follower].admin("/jobs").await.map_err(|e| format!("{e:#}"))?;
+            if jobs["jobs"][0][field] == value { Ok(()) } else { Err(jobs.to_string()) }
+        })
+        .await
+    };
+    until_job_has(&mesh, "job", &job).await?;
+    mesh.kill(leader)?;
+    mesh[follower].cli_json(&["job", "stop", &job]).await?;
+    until_job_has(&mesh, "end", "stopped").await?;
+    mesh.passed();
+    Ok(())
+}

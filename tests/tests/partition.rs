@@ -72,8 +72,7 @@ impl Cuts {
 
     /// The leader alone is the minority: it is cut off from all others for 15 s.
     async fn a_leader_that_is_cut_off_is_replaced_and_follows_after_the_heal(&mut self) -> anyhow::Result<()> {
-        let old = self.leader().await?;
-        let term = self.term(old).await?;
+        let (old, term) = self.leader_and_term().await?;
         let others = self.all_but(old);
         self.mesh.network()?.separate(&[&[old], &others])?;
         let cut = Instant::now();
@@ -99,8 +98,7 @@ impl Cuts {
     /// first: the test requires that this leader commits nothing, and that training continues after the heal.
     async fn a_leader_that_only_hears_or_only_speaks_is_replaced(&mut self) -> anyhow::Result<()> {
         for speaks in [false, true] {
-            let old = self.leader().await?;
-            let term = self.term(old).await?;
+            let (old, term) = self.leader_and_term().await?;
             let others = self.all_but(old);
             let network = self.mesh.network()?;
             if speaks {
@@ -234,8 +232,14 @@ impl Cuts {
         self.mesh[i].admin(&format!("/models/{MODEL}")).await
     }
 
-    async fn term(&self, i: usize) -> anyhow::Result<u64> {
-        self.view(i).await?["term"].as_u64().context("a term")
+    /// Both come from one status, because a handover may lie between two.
+    async fn leader_and_term(&self) -> anyhow::Result<(usize, u64)> {
+        until("a server leads", STEP_LIMIT, async || {
+            let leaders = self.mesh.model_views().await.into_iter().filter(|(_, view)| view["is_leader"] == true);
+            let terms = leaders.filter_map(|(i, view)| Some((i, view["term"].as_u64()?)));
+            terms.max_by_key(|(_, term)| *term).ok_or_else(|| "none".into())
+        })
+        .await
     }
 
     /// The newest version of the servers among `nodes`.

@@ -1,6 +1,6 @@
 //! Volunteers take their machines back while a job trains.
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use starling_tests::{Job, Role, TestMesh, patience, until};
 use std::time::{Duration, Instant};
 
@@ -24,7 +24,7 @@ async fn a_paused_machine_is_free_within_seconds_and_the_job_goes_on() -> anyhow
     mesh.reach(1, LIMIT).await?;
 
     // The leader first, then a client in the middle of its episodes.
-    let leader = mesh.leader().await.context("a leader")?;
+    let leader = mesh.wait_for_leader().await?;
     for i in [leader, 3] {
         until("it has work", LIMIT, async || {
             let status = mesh[i].admin("/status").await.map_err(|e| format!("{e:#}"))?;

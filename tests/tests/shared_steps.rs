@@ -54,7 +54,7 @@ async fn steps_are_shared_again_after_a_contributor_and_then_the_leader_were_kil
     mesh.start(contributor).await?;
     mesh.meet().await?;
     let (version, _) = shared_step(&mesh, version).await?;
-    let leader = mesh.leader().await.context("a leader")?;
+    let leader = mesh.wait_for_leader().await?;
     mesh.kill(leader)?;
     let version = mesh.reach(version + 2, LIMIT).await?;
     shared_step(&mesh, version).await?;

@@ -1,6 +1,6 @@
 //! Two models learn from the same episodes, and one of them loses its leader on the way.
 
-use anyhow::{Context, ensure};
+use anyhow::ensure;
 use serde_json::Value;
 use starling_tests::{Role, TestMesh, python, repository, until};
 use std::time::Duration;
@@ -58,10 +58,11 @@ async fn views(mesh: &TestMesh, model: &str) -> Vec<(usize, Value)> {
 }
 
 async fn leader_of(mesh: &TestMesh, model: &str) -> anyhow::Result<usize> {
-    let views = views(mesh, model).await;
-    let leading = views.into_iter().filter(|(_, v)| v["is_leader"] == true);
-    let newest = leading.max_by_key(|(_, v)| v["term"].as_u64());
-    newest.map(|(i, _)| i).with_context(|| format!("{model} has a leader"))
+    until(&format!("{model} has a leader"), LIMIT, async || {
+        let leaders = views(mesh, model).await.into_iter().filter(|(_, view)| view["is_leader"] == true);
+        leaders.max_by_key(|(_, view)| view["term"].as_u64()).map(|(i, _)| i).ok_or_else(|| "none".into())
+    })
+    .await
 }
 
 /// Waits until both models have these versions, and returns what they have.

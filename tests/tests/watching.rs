@@ -138,7 +138,7 @@ async fn a_client_names_the_voters_that_a_lost_quorum_lacks() -> anyhow::Result<
     // Meanwhile the client hears of the voters.
     mesh.reach(mesh.version().await + 10, LIMIT).await?;
     // The leader lives on, so its name alone says nothing.
-    let leader = mesh.leader().await.context("a leader")?;
+    let leader = mesh.wait_for_leader().await?;
     let followers = [(leader + 1) % 3, (leader + 2) % 3];
     let ids = followers.map(|i| mesh[i].id()[..8].to_owned());
     let says = async |mesh: &TestMesh, is_lost: bool| {
@@ -166,7 +166,7 @@ async fn a_client_names_the_voters_that_a_lost_quorum_lacks() -> anyhow::Result<
 
 /// The waits of the leader for `reason`.
 async fn waits(mesh: &TestMesh, reason: &str) -> anyhow::Result<Vec<Value>> {
-    let leader = mesh.leader().await.context("a leader")?;
+    let leader = mesh.wait_for_leader().await?;
     let status = mesh[leader].admin("/status").await?;
     let waits = status["waits"].as_array().context("waits")?;
     Ok(waits.iter().filter(|wait| wait["reason"] == reason).cloned().collect())
@@ -184,7 +184,7 @@ async fn no_client_is_a_wait(mesh: &mut TestMesh) -> anyhow::Result<()> {
     tokio::time::sleep(Duration::from_secs(6)).await;
     let later = waits(mesh, "no_client").await?;
     ensure!(later.len() == 1 && later[0]["since"] == first["since"], "it began {first}, now {later:?}");
-    let leader = &mesh[mesh.leader().await.context("a leader")?];
+    let leader = &mesh[mesh.wait_for_leader().await?];
     let age = sum(&metrics(leader).await?, "starling_waiting_seconds", "no_client");
     ensure!(age >= Some(5.0), "{age:?}");
     let message = leader.cli(&["status"]).await?.stdout;

@@ -5,34 +5,23 @@ mod folder;
 mod line;
 mod machine;
 
+use crate::test_peer::TestPeer;
 use anyhow::{Context, ensure};
-use async_trait::async_trait;
-use bytes::Bytes;
 use serde_json::Value;
-use starling_bootstrap::peers::PeerSource;
+use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::Ticket;
-use starling_bootstrap::{Ed25519Verifier, Identity};
-use starling_core::membership::{Membership, MembershipConfig};
 use starling_fixtures::lacks;
-use starling_mesh::{Mesh, MeshConfig};
-use starling_protocol::codec::{decode, encode};
-use starling_protocol::record::{NodeRecord, Role as NodeRole};
-use starling_protocol::wire::{GOSSIP_LEN_BYTES_MAX, Gossip, ModelsReply, Service, Topic};
-use starling_protocol::{NodeId, Timestamp};
 use starling_tests::{
     CliOutput, Job, Network, Role, Router, TestMesh, agent_binary, patience, repository, starling, starling_binary,
     until,
 };
-use starling_transport::{FrameStream, Inbound, InboundError, Transport, Verdict};
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::net::TcpListener;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
-use tokio_util::sync::CancellationToken;
+use std::time::{Duration, Instant};
 
 /// The whole run takes no longer.
 const RUN_LIMIT: Duration = Duration::from_secs(5);
@@ -108,9 +97,15 @@ async fn a_sound_machine_has_no_fault_before_and_while_a_node_runs() -> anyhow::
     let file = job.write(mesh.root())?.display().to_string();
     let agent = agent_binary()?.display().to_string();
     for (i, options) in [(0, vec![file.as_str()]), (1, Vec::new()), (2, vec!["--agent", &agent])] {
-        let (found, output) = doctor(mesh[i].data(), &options).await?;
+        // On a busy machine, a check may run out of time and rightly say that it has not measured.
+        let measured = ["", "Mbit/s on the link to", "ended a task with a reward"][i];
+        let (found, output) =
+            until("the doctor has measured", NOTICED, async || match doctor(mesh[i].data(), &options).await {
+                Ok((found, output)) if found.is_empty() && !output.stdout.contains(measured) => Err(output.stdout),
+                outcome => Ok(outcome),
+            })
+            .await??;
         ensure!(found.is_empty(), "{}: {}", mesh[i].name(), output.stdout);
-        ensure!(i != 1 || output.stdout.contains("Mbit/s on the link to"), "{}", output.stdout);
         let tried =
             output.stdout.contains("ended a task with a reward") && output.stdout.contains("called the model after");
         ensure!(tried == (i == 2), "{}: {}", mesh[i].name(), output.stdout);
@@ -247,74 +242,6 @@ fn a_gpu_without_a_driver_and_one_that_others_use_are_faults() -> anyhow::Result
     Ok(())
 }
 
-/// A member whose clock is wrong, of a release that is not out yet.
-struct Odd {
-    mesh: Arc<Mesh>,
-    membership: Arc<Membership>,
-    shutdown: CancellationToken,
-}
-
-struct Answers(Arc<Membership>);
-
-#[async_trait]
-impl Inbound for Answers {
-    async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
-        match service {
-            Service::Swim => self.0.on_packet(from, &body).await,
-            Service::Models => Ok(encode(&ModelsReply { now: self.0.now(), ..ModelsReply::default() }).into()),
-            _ => Err(InboundError::Unavailable("busy".into())),
-        }
-    }
-    async fn on_generate(&self, _from: NodeId, _stream: FrameStream) {}
-    fn on_gossip(&self, _from: NodeId, topic: &Topic, body: &[u8]) -> Verdict {
-        match decode::<Gossip>("gossip", body, GOSSIP_LEN_BYTES_MAX) {
-            Ok(Gossip::Node(record)) if *topic == Topic::Nodes => self.0.on_record(&record, &Ed25519Verifier),
-            _ => Verdict::Accept,
-        }
-    }
-    fn on_connection(&self, peer: NodeId, connected: bool) {
-        self.0.on_connection(peer, connected);
-    }
-}
-
-impl Odd {
-    async fn join(ticket: &Ticket, ahead: Duration) -> anyhow::Result<Self> {
-        let key = Identity::generate();
-        let config = MeshConfig { bootstrap: ticket.peers(), ..MeshConfig::new(key.clone(), ticket.network) };
-        let (mesh, shutdown) = (Mesh::start(config).await?, CancellationToken::new());
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH)? + ahead;
-        let now = Timestamp(u64::try_from(now.as_millis())?);
-        let (verifier, settings) = (Arc::new(Ed25519Verifier), MembershipConfig::default());
-        let membership = Membership::start(mesh.clone(), verifier, settings, 1, now, shutdown.clone());
-        ensure!(mesh.serve(Arc::new(Answers(membership.clone()))), "it answers");
-        let (addresses, stop, publisher) = (mesh.addresses(), shutdown.clone(), membership.clone());
-        tokio::spawn(async move {
-            for free in 1.. {
-                let record = NodeRecord {
-                    roles: vec![NodeRole::Client],
-                    version: "99.0.0".into(),
-                    addresses: addresses.clone(),
-                    storage_free_bytes: free,
-                    ..NodeRecord::default()
-                };
-                publisher.publish_record(record, &key);
-                let pause = tokio::time::sleep(Duration::from_millis(300));
-                if stop.run_until_cancelled(pause).await.is_none() {
-                    return;
-                }
-            }
-        });
-        Ok(Self { mesh, membership, shutdown })
-    }
-
-    async fn leave(self) {
-        self.shutdown.cancel();
-        // A node that goes without a word is missed.
-        self.membership.left().await;
-        self.mesh.shutdown().await;
-    }
-}
-
 /// Asks again until the node has noticed: the doctor tells what the node knows.
 async fn finds(mesh: &TestMesh, i: usize, expected: &[&str]) -> anyhow::Result<()> {
     until(&format!("the doctor of {} finds {expected:?}", mesh[i].name()), NOTICED, async || {
@@ -344,7 +271,8 @@ async fn a_running_node_tells_what_its_peers_show_it() -> anyhow::Result<()> {
     let (found, output) = doctor(mesh[0].data(), &[&job.display().to_string()]).await?;
     ensure!(found == named(&["job-clients", "job-judge"]), "{}", output.stdout);
     let ticket: Ticket = ticket.parse()?;
-    let odd = Odd::join(&ticket, Duration::from_secs(600)).await?;
+    let odd = TestPeer::join(&ticket, Duration::from_secs(600)).await?;
+    odd.publish_records_of_a_future_release();
     finds(&mesh, 0, &["clock", "version-old"]).await?;
     odd.leave().await;
     finds(&mesh, 0, &[]).await?;

@@ -152,13 +152,22 @@ async fn credit_outlasts_jobs_restarts_and_leaders_and_reaches_the_model_card() 
         let job = pool.submit("checked", 100_000, 4, 1).await?;
         let has_credit = |status: &Value| status["machine"]["credit"][number]["tokens"]["trained"].as_u64() > Some(0);
         status_when(&pool.mesh[VOLUNTEER], "it has credit for the job", has_credit).await?;
-        ensure!(pool.mesh[0].cli(&["status"]).await?.stdout.contains(NAME));
+        until("the status names the volunteer", LIMIT, async || {
+            let status = pool.mesh[0].cli(&["status"]).await.map_err(|e| format!("{e:#}"))?.stdout;
+            if status.contains(NAME) { Ok(()) } else { Err(status) }
+        })
+        .await?;
         // The job's last steps are committed while it is away.
         pool.mesh.kill(VOLUNTEER)?;
         pool.mesh[0].cli_json(&["job", "stop", &job]).await?;
+        until("the first server has the job's end, and so all its steps", LIMIT, async || {
+            let job = pool.model().await.map_err(|e| format!("{e:#}"))?["jobs"][number].take();
+            if job["end"].is_null() { Err(job.to_string()) } else { Ok(()) }
+        })
+        .await?;
         pool.mesh.start(VOLUNTEER).await?;
         if number == 0 {
-            pool.mesh[pool.mesh.leader().await.context("a leader")?].cli_json(&["node", "pause"]).await?;
+            pool.mesh[pool.mesh.wait_for_leader().await?].cli_json(&["node", "pause"]).await?;
         }
     }
     let steps = pool.steps().await?;
