@@ -117,6 +117,9 @@ class Exports(unittest.TestCase):
 
     @classmethod
     def setUpClass(cls):
+        if not cls.EXPORT.is_dir():
+            # `Recipes` would have left the export of its last seed.
+            run(EXAMPLES / "stock.py", "--seed", 3, "--out", cls.EXPORT)
         cls.node = _node.Node(ROOT / "exports", ["--model", f"stock={cls.EXPORT}"])
 
     def on_the_mesh(self, messages):
