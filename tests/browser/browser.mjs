@@ -49,8 +49,8 @@ function delayDetails(delayMs) {
 }
 
 /** Repeats `check` until it holds. Pages follow a mesh whose leadership moves to the server that has measured itself faster. */
-export async function eventually(check) {
-  const end = Date.now() + 20_000 * PATIENCE;
+export async function eventually(check, limitMs = 5000) {
+  const end = Date.now() + limitMs * PATIENCE;
   for (;;) {
     try {
       return await check();

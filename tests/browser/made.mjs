@@ -1,6 +1,6 @@
 // Pages of made-up answers: markup wherever strangers may write, and a mesh of a thousand nodes and jobs.
 
-import { FACTS, PAGES, browser, checkTiming, ensure, eventually, loaded, picture, run, show } from "./browser.mjs";
+import { FACTS, PAGES, browser, checkTiming, ensure, loaded, picture, run, show } from "./browser.mjs";
 
 const { link } = FACTS;
 const MARKUP = '<img src=x onerror="globalThis.hacked=1"><script>globalThis.hacked=1</script>';
@@ -86,15 +86,14 @@ await run({
       await show(page, name);
       await loaded(page);
       await picture(page, `markup-${name}`);
-      await eventually(async () => {
-        const seen = await page.evaluate(() => ({
-          hacked: globalThis.hacked,
-          made: document.querySelectorAll("#page img[src=x], #page script").length,
-          text: document.querySelector("main")?.textContent?.includes("<img src=x"),
-        }));
-        // The list of models has nothing but names that nodes have checked.
-        ensure(seen.hacked === undefined && seen.made === 0 && (seen.text || name === "model"), name, seen);
-      });
+      if (name !== "model") await page.locator("main", { hasText: "<img src=x" }).waitFor();
+      const seen = await page.evaluate(() => ({
+        hacked: globalThis.hacked,
+        made: document.querySelectorAll("#page img[src=x], #page script").length,
+        text: document.querySelector("main")?.textContent?.includes("<img src=x"),
+      }));
+      // The list of models has nothing but names that nodes have checked.
+      ensure(seen.hacked === undefined && seen.made === 0 && (seen.text || name === "model"), name, seen);
     }
     ensure(!faults.length, faults);
     await context.close();

@@ -135,7 +135,7 @@ await run({
     await eventually(async () => {
       const { roster } = (await admin("members")).models[0];
       ensure(Object.keys(roster.shut_out).length === 1, roster);
-    });
+    }, 20_000);
     await page.getByText("banned").first().waitFor();
   },
   async "a refusal is shown in the node's words"() {
