@@ -122,8 +122,8 @@ class Exports(unittest.TestCase):
             run(EXAMPLES / "stock.py", "--seed", 3, "--out", cls.EXPORT)
         cls.node = _node.Node(ROOT / "exports", ["--model", f"stock={cls.EXPORT}"])
 
-    def on_the_mesh(self, messages, tools=TOOLS):
-        body = {"model": "stock", "messages": messages, "tools": tools, "temperature": 0, "max_tokens": 24, "return_token_ids": True}
+    def on_the_mesh(self, messages):
+        body = {"model": "stock", "messages": messages, "tools": TOOLS, "temperature": 0, "max_tokens": 24, "return_token_ids": True}
         return self.node.insist("/v1/chat/completions", body)
 
     def check(self, program, chat):
@@ -175,12 +175,9 @@ class Exports(unittest.TestCase):
         words = ["llama-server", "--model", gguf, "--port", "{port}", "--chat-template-file", self.EXPORT / "chat_template.jinja"]
         # llama.cpp's converter names SmolLM2's pre-tokenizer, and Ollama's does not.
         words += ["--override-kv", "tokenizer.ggml.pre=str:smollm"]
-        # The server removes a tool's `return` schema before the template sees it. The rest of the prompt must be equal.
-        function = {key: value for key, value in TOOLS[0]["function"].items() if key != "return"}
         with server(words, "/health") as address:
 
-            def chat(messages, _):
-                expected = self.on_the_mesh(messages, [{"type": "function", "function": function}])["prompt_token_ids"]
+            def chat(messages, expected):
                 prompt = post(f"{address}/apply-template", {"messages": messages, "tools": TOOLS})["prompt"]
                 self.assertEqual(post(f"{address}/tokenize", {"content": prompt, "add_special": True})["tokens"], expected, prompt)
                 return ask(address, messages)
