@@ -67,7 +67,7 @@ impl Cuts {
     }
 
     async fn leader(&self) -> anyhow::Result<usize> {
-        until("a server leads", STEP_LIMIT, async || self.mesh.leader().await.ok_or_else(|| "none".into())).await
+        Ok(self.leader_and_term().await?.0)
     }
 
     /// The leader alone is the minority: it is cut off from all others for 15 s.
