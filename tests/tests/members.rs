@@ -164,6 +164,14 @@ async fn a_lost_owner_is_replaced_by_the_spare_key() -> anyhow::Result<()> {
     let (message, _) = run(&mesh[0], &["owner", "export", &file]).await?;
     ensure!(message.contains("a spare key"), "{message}");
     ensure!(key.metadata()?.permissions().mode() & 0o777 == 0o600, "only its owner reads it");
+    // A follower that has not heard of the commit would learn of the key only from the next leader.
+    for follower in [1, 2] {
+        until("the spare key is an owner", LIMIT, async || {
+            let owners = roster(&mesh[follower]).await?["owners"].take();
+            if owners.as_array().map(Vec::len) == Some(2) { Ok(()) } else { Err(owners.to_string()) }
+        })
+        .await?;
+    }
     let lost = mesh[0].id().to_owned();
     mesh.kill(0)?;
 
