@@ -26,7 +26,10 @@ use serde::{Deserialize, Serialize};
 pub const WIRE_VERSION: u32 = 8;
 /// Number of the newest addition to the messages that nodes ask for before they use it, as leaders do before they put
 /// something new into a model's log. See `docs/internals/development.md`.
-pub const WIRE_REVISION: u32 = 3;
+pub const WIRE_REVISION: u32 = 4;
+
+/// The revision of release 0.6.0, from which on branches that meet compare their training.
+pub const MEETING_REVISION: u32 = 4;
 
 /// The revision that knows the ends and budgets of episodes, training under a grammar, tokens that a client vouches for,
 /// formulas, and shared steps.
