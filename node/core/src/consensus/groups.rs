@@ -22,7 +22,8 @@ use super::disk::Disk;
 use super::errors::{CreateError, GroupError, MemberError, ProposeError};
 use super::group::{Group, Raft};
 use super::log_store::LogStore;
-use super::network::{Incoming, Network, RaftFrame};
+use super::messages::RaftFrame;
+use super::network::{Incoming, Network};
 use super::state_machine::StateMachine;
 use super::supervise::WITNESS;
 use super::type_config::Seat;
@@ -217,6 +218,7 @@ impl Groups {
             branch: lineage.branch,
             store: self.store_id,
             invited: self.invited.clone(),
+            outages: Default::default(),
         };
         let raft = Raft::new(self.node, config, network, LogStore::new(disk.clone()), machine)
             .await
@@ -277,7 +279,7 @@ impl Groups {
     #[must_use]
     pub fn learners(&self, model: &ModelName) -> Vec<NodeId> {
         self.group(model)
-            .map(|g| g.metrics().membership_config.membership().learner_ids().collect())
+            .map(|g| g.metrics().membership_config.membership().non_write_voter_ids().collect())
             .unwrap_or_default()
     }
 

@@ -9,15 +9,14 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
+use openraft::OptionalSend;
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Timeout, Unreachable};
 use openraft::network::{RPCOption, RaftNetworkFactory, RaftNetworkV2};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse,
-    VoteRequest, VoteResponse,
+    AppendEntriesRequest, AppendResult, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest,
+    VoteResponse,
 };
-use openraft::{OptionalSend, RPCTypes};
 use parking_lot::Mutex;
-use serde::{Deserialize, Serialize};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::permission::Unauthorized;
 use starling_protocol::planted::{self, Bug};
@@ -29,9 +28,10 @@ use tokio::time::Instant;
 
 use super::disk::VALUE_LEN_BYTES_MAX;
 use super::group::Group;
+use super::messages::{AppendReply, RaftFrame, RaftReply, RaftRequest, SnapshotPart};
+use super::outages::{Change, Outages};
 use super::type_config::{Seat, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::access::invited::Invited;
-use crate::access::permissions::Action;
 
 /// Time of a frame's byte at 1 Mbit/s, which a home has that shares a relay with three others.
 const BYTE_TIME: Duration = Duration::from_micros(8);
@@ -39,99 +39,6 @@ const BYTE_TIME: Duration = Duration::from_micros(8);
 const STRETCH_MAX: u32 = 8;
 /// Bytes of a snapshot in one call.
 const PART_LEN_BYTES: usize = 1 << 20;
-
-/// Body of a [`Service::Raft`] call.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct RaftFrame {
-    pub(super) model: ModelName,
-    /// The sender's branch: a message from another branch is refused.
-    #[serde(rename = "line")]
-    pub(super) branch: Branch,
-    /// The sender's store.
-    pub(super) from: StoreId,
-    /// The store whose seat the message is for.
-    pub(super) to: StoreId,
-    pub(super) request: RaftRequest,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) enum RaftRequest {
-    Append(AppendEntriesRequest<TypeConfig>),
-    Vote(VoteRequest<TypeConfig>),
-    PreVote(VoteRequest<TypeConfig>),
-    Transfer(TransferLeaderRequest<TypeConfig>),
-    Snapshot(SnapshotPart),
-}
-
-/// A piece of a snapshot; the pieces come in order, the first at offset 0.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub(super) struct SnapshotPart {
-    vote: Vote,
-    meta: SnapshotMeta,
-    offset: u64,
-    total: u64,
-    #[serde(with = "serde_bytes")]
-    data: Vec<u8>,
-}
-
-#[derive(Clone, Debug, Serialize, Deserialize)]
-enum RaftReply {
-    Append(AppendEntriesResponse<TypeConfig>),
-    Vote(VoteResponse<TypeConfig>),
-    Transfer(TransferLeaderResponse<TypeConfig>),
-    Snapshot(SnapshotResponse<TypeConfig>),
-    /// The part was taken; the next may come.
-    PartTaken,
-}
-
-impl RaftFrame {
-    pub(crate) fn model(&self) -> &ModelName {
-        &self.model
-    }
-
-    pub(crate) fn action(&self) -> Action {
-        match self.request {
-            RaftRequest::Vote(_) | RaftRequest::PreVote(_) => Action::Stand,
-            RaftRequest::Append(_) | RaftRequest::Snapshot(_) => Action::Lead,
-            RaftRequest::Transfer(_) => Action::HandOver,
-        }
-    }
-}
-
-impl RaftReply {
-    /// Whether the reply names another vote than the request's, for which the sender would step down.
-    fn objects_to(&self, vote: &Vote) -> bool {
-        match self {
-            Self::Append(reply) => matches!(reply, AppendEntriesResponse::HigherVote(_)),
-            Self::Vote(reply) => !reply.vote_granted || reply.vote.leader_id.term > vote.leader_id.term,
-            Self::Snapshot(reply) => reply.vote != *vote,
-            Self::Transfer(_) | Self::PartTaken => false,
-        }
-    }
-}
-
-impl RaftRequest {
-    fn kind(&self) -> RPCTypes {
-        match self {
-            Self::Append(_) => RPCTypes::AppendEntries,
-            Self::Vote(_) | Self::PreVote(_) => RPCTypes::Vote,
-            Self::Transfer(_) => RPCTypes::TransferLeader,
-            Self::Snapshot(_) => RPCTypes::InstallSnapshot,
-        }
-    }
-    /// The node that this message claims to come from.
-    fn sender(&self) -> NodeId {
-        self.vote().leader_id.voted_for
-    }
-    fn vote(&self) -> &Vote {
-        match self {
-            Self::Append(r) => &r.vote,
-            Self::Vote(r) | Self::PreVote(r) => &r.vote,
-            Self::Transfer(r) => r.from_leader(),
-            Self::Snapshot(p) => &p.vote,
-        }
-    }
-}
 
 /// Makes connections to the members of one group.
 #[derive(Clone)]
@@ -142,14 +49,15 @@ pub(super) struct Network {
     /// The id of this node's store.
     pub(super) store: StoreId,
     pub(super) invited: Invited,
+    pub(super) outages: Outages,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, seat: &Seat) -> Connection {
-        let Self { transport, model, branch, store, invited } = self.clone();
-        Connection { transport, model, branch, from: store, target, to: seat.store, stretch: 1, invited }
+        let Self { transport, model, branch, store, invited, outages } = self.clone();
+        Connection { transport, model, branch, from: store, target, to: seat.store, stretch: 1, invited, outages }
     }
 }
 
@@ -164,6 +72,7 @@ pub(super) struct Connection {
     /// The multiple of openraft's limit that entries get: doubled after a timeout, halved after a quick answer.
     stretch: u32,
     invited: Invited,
+    outages: Outages,
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -175,7 +84,9 @@ impl Connection {
         let frame = RaftFrame { model: self.model.clone(), branch: self.branch, from: self.from, to: self.to, request };
         let body = Bytes::from(encode(&frame));
         let limit = wait + BYTE_TIME * u32::try_from(body.len()).unwrap_or(u32::MAX);
-        let reply = match self.transport.call(self.target, Service::Raft, body, limit).await {
+        let reply = self.transport.call(self.target, Service::Raft, body, limit).await;
+        self.log_outage(reply.as_ref().err());
+        let reply = match reply {
             Ok(reply) => reply,
             Err(CallError::Timeout { after, .. }) => {
                 let id = self.transport.local();
@@ -203,6 +114,15 @@ impl Connection {
         Ok(reply)
     }
 
+    fn log_outage(&self, error: Option<&CallError>) {
+        let Some(change) = self.outages.note(self.target, error.is_none(), Instant::now()) else { return };
+        let (model, member, error) = (&self.model, self.target.short(), error.map(tracing::field::display));
+        match change {
+            Change::Began => tracing::warn!(%model, %member, error, "a member of the group does not respond"),
+            Change::Ended => tracing::info!(%model, %member, "a member of the group responds again"),
+        }
+    }
+
     fn unexpected<T>(&self) -> RpcResult<T> {
         let reason = format!("{} answered with another kind of reply", self.target);
         Err(NetworkError::from_string(reason).into())
@@ -216,22 +136,23 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig>,
         option: RPCOption,
-    ) -> RpcResult<AppendEntriesResponse<TypeConfig>> {
+    ) -> RpcResult<AppendResult<TypeConfig>> {
+        let (prev, last) = (rpc.prev_log_id, rpc.last_log_id());
         let (wait, begun) = (option.soft_ttl() * self.stretch, Instant::now());
-        let reply = self.call(RaftRequest::Append(rpc), wait).await;
+        let reply = self.call(RaftRequest::Append(rpc.into()), wait).await;
         match reply {
             Err(RPCError::Timeout(_)) => self.stretch = STRETCH_MAX.min(self.stretch * 2),
             Ok(_) if begun.elapsed() < wait / 4 => self.stretch = self.stretch.div_ceil(2),
             _ => {}
         }
         match reply? {
-            RaftReply::Append(reply) => Ok(reply),
+            RaftReply::Append(reply) => reply.into_result(prev, last).map_or_else(|| self.unexpected(), Ok),
             _ => self.unexpected(),
         }
     }
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, option: RPCOption) -> RpcResult<VoteResponse<TypeConfig>> {
-        match self.call(RaftRequest::Vote(rpc), option.soft_ttl()).await? {
-            RaftReply::Vote(reply) => Ok(reply),
+        match self.call(RaftRequest::Vote(rpc.into()), option.soft_ttl()).await? {
+            RaftReply::Vote(reply) => Ok(reply.into()),
             _ => self.unexpected(),
         }
     }
@@ -240,8 +161,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         rpc: VoteRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<VoteResponse<TypeConfig>> {
-        match self.call(RaftRequest::PreVote(rpc), option.soft_ttl()).await? {
-            RaftReply::Vote(reply) => Ok(reply),
+        match self.call(RaftRequest::PreVote(rpc.into()), option.soft_ttl()).await? {
+            RaftReply::Vote(reply) => Ok(reply.into()),
             _ => self.unexpected(),
         }
     }
@@ -250,8 +171,8 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         req: TransferLeaderRequest<TypeConfig>,
         option: RPCOption,
     ) -> RpcResult<TransferLeaderResponse<TypeConfig>> {
-        match self.call(RaftRequest::Transfer(req), option.soft_ttl()).await? {
-            RaftReply::Transfer(reply) => Ok(reply),
+        match self.call(RaftRequest::Transfer(req.into()), option.soft_ttl()).await? {
+            RaftReply::Transfer(reply) => Ok(reply.map_err(Into::into)),
             _ => self.unexpected(),
         }
     }
@@ -280,7 +201,7 @@ impl RaftNetworkV2<TypeConfig> for Connection {
                 reply = self.call(RaftRequest::Snapshot(part), option.soft_ttl()) => reply?,
             };
             match reply {
-                RaftReply::Snapshot(done) => return Ok(done),
+                RaftReply::Snapshot { vote } => return Ok(SnapshotResponse::new(vote)),
                 RaftReply::PartTaken if end < snapshot.snapshot.len() => offset = end,
                 _ => return self.unexpected().map_err(Into::into),
             }
@@ -335,19 +256,23 @@ impl Group {
         let stopped = |e: &dyn std::fmt::Display| InboundError::Unavailable(format!("the group is not running: {e}"));
         let reply = match request {
             RaftRequest::Append(rpc) => {
-                let reply = self.raft.append_entries(rpc).await.map_err(|e| stopped(&e))?;
-                if !matches!(reply, AppendEntriesResponse::HigherVote(_)) {
+                let reply = self.raft.append_entries(rpc.into()).await.map_err(|e| stopped(&e))?.into();
+                if !matches!(reply, AppendReply::HigherVote(_)) {
                     *self.heard.lock() = Some(Instant::now());
                 }
                 RaftReply::Append(reply)
             }
-            RaftRequest::Vote(rpc) => RaftReply::Vote(self.raft.vote(rpc).await.map_err(|e| stopped(&e))?),
-            RaftRequest::PreVote(rpc) => RaftReply::Vote(self.raft.pre_vote(rpc).await.map_err(|e| stopped(&e))?),
+            RaftRequest::Vote(rpc) => {
+                let reply = self.raft.vote(rpc.into_request(self.metrics().vote)).await;
+                RaftReply::Vote(reply.map_err(|e| stopped(&e))?.into())
+            }
+            RaftRequest::PreVote(rpc) => {
+                let reply = self.raft.pre_vote(rpc.into_request(self.metrics().vote)).await;
+                RaftReply::Vote(reply.map_err(|e| stopped(&e))?.into())
+            }
             // Every voter hears of a transfer, and forgets the leader's lease; only the node that is asked to lead may
             // refuse.
-            RaftRequest::Transfer(rpc)
-                if rpc.to_node_id() == self.raft.node_id() && !self.stands.load(Ordering::Relaxed) =>
-            {
+            RaftRequest::Transfer(rpc) if rpc.to == *self.raft.node_id() && !self.stands.load(Ordering::Relaxed) => {
                 let why = self
                     .unfit
                     .lock()
@@ -356,7 +281,8 @@ impl Group {
                 return Err(InboundError::Unavailable(format!("this node does not lead: {why}")));
             }
             RaftRequest::Transfer(rpc) => {
-                RaftReply::Transfer(self.raft.handle_transfer_leader(rpc).await.map_err(|e| stopped(&e))?)
+                let reply = self.raft.handle_transfer_leader(rpc.into()).await.map_err(|e| stopped(&e))?;
+                RaftReply::Transfer(reply.map_err(Into::into))
             }
             RaftRequest::Snapshot(part) => match self.incoming.take(from, &part)? {
                 None => RaftReply::PartTaken,
@@ -364,7 +290,7 @@ impl Group {
                     let snapshot = Snapshot { meta: part.meta, snapshot };
                     let done = self.raft.install_full_snapshot(part.vote, snapshot).await.map_err(|e| stopped(&e))?;
                     *self.heard.lock() = Some(Instant::now());
-                    RaftReply::Snapshot(done)
+                    RaftReply::Snapshot { vote: done.vote }
                 }
             },
         };

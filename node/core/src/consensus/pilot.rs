@@ -104,7 +104,7 @@ impl Groups {
         let m = group.metrics();
         let membership = m.membership_config.membership();
         let voters: BTreeSet<_> = membership.voter_ids().collect();
-        let learners: BTreeSet<_> = membership.learner_ids().collect();
+        let learners: BTreeSet<_> = membership.non_write_voter_ids().collect();
         let (live, forgetful) = self.answering(group);
         let known: BTreeSet<_> = voters.iter().chain(&learners).chain(&live).copied().collect();
         // Without a record, or with neither role (its operator changed it), a member counts as a server, which votes
