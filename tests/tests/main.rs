@@ -24,6 +24,7 @@ mod long_episodes;
 mod machines;
 mod members;
 mod models;
+mod notifications;
 mod one_to_many;
 mod openai_sdk;
 mod openapi;

@@ -106,6 +106,9 @@ pub fn verdict(status: &Status, jobs: &JobList, steps: &[StepSummary], at: Times
     let look: Vec<&str> = waits(status, at).iter().filter_map(|wait| wait.title).collect();
     let running = jobs.running();
     let name = |job: &JobEntry| job.name().map_or_else(|| format!("a job of {}", job.model()), str::to_owned);
+    if let ([], Some(job)) = (&look[..], status.progress.iter().find(|job| job.stalled)) {
+        return Verdict { tone: Tone::Look, text: format!("The training of {} has stalled.", job.model) };
+    }
     if let ([], Some(job)) = (&look[..], running.iter().find(|job| trains_nothing(job, steps))) {
         return Verdict { tone: Tone::Look, text: format!("The last steps of {} trained nothing.", name(job)) };
     }

@@ -4,9 +4,20 @@ use anyhow::{Context, bail};
 use chrono::{DateTime, Days, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 use serde_json::Value;
 use starling_protocol::Timestamp;
-use starling_protocol::words::shortest;
+use starling_protocol::words::{count, shortest};
 use std::borrow::Cow;
 use std::time::Duration;
+
+/// `12 s`, `5 min`, `3 h`, `2 days`.
+#[must_use]
+pub fn show_length(length: Duration) -> String {
+    match length.as_secs() {
+        s @ 0..120 => format!("{s} s"),
+        s @ 120..7200 => format!("{} min", s / 60),
+        s @ 7200..172_800 => format!("{} h", s / 3600),
+        s => count(s / 86_400, "day"),
+    }
+}
 
 /// Bytes of `512MiB`, `20GiB`, `1.5TiB` or a bare number.
 ///

@@ -10,6 +10,8 @@ pub mod lifecycle;
 pub mod metrics;
 mod nearest;
 pub mod node;
+pub mod notify;
+mod progress;
 mod proposal;
 pub mod reach;
 pub mod serving;

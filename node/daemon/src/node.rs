@@ -3,13 +3,14 @@
 use crate::guest::credit::Credit;
 use crate::guest::pauses::Pauses;
 use crate::metrics::Metrics;
+use crate::notify::Notifier;
 use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
 use crate::serving::model_loading::Arrivals;
 use crate::waits::Waits;
 use parking_lot::Mutex;
 use starling_agents::Runner;
-use starling_api::types::status::Loading;
+use starling_api::types::status::{JobProgress, Loading};
 use starling_core::NodeCore;
 use starling_gateway::Gateway;
 use starling_mesh::Mesh;
@@ -46,10 +47,14 @@ pub struct Node {
     pub waits: Arc<Waits>,
     /// What is counted for `/metrics`.
     pub metrics: Arc<Metrics>,
+    /// The jobs that train, as of the last look.
+    pub progress: Arc<Mutex<Vec<JobProgress>>>,
+    pub notifier: Arc<Notifier>,
 }
 
 starling_send_sync::checked_send_sync!(
-    Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics
+    Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
+    progress, notifier
 );
 
 impl std::fmt::Debug for Node {

@@ -23,6 +23,7 @@ mod models;
 mod outside;
 mod ports;
 mod processor;
+mod progress;
 mod quorum;
 mod reach;
 mod redactor;
@@ -79,6 +80,7 @@ pub async fn check(target: &Target) -> Report {
         ("ports", ports::look(target).boxed()),
         ("reach", reach::look(target).boxed()),
         ("quorum", aside(target, quorum::look)),
+        ("progress", aside(target, progress::look)),
         ("from outside", aside(target, outside::look)),
         ("link", link::look(target).boxed()),
         ("disk", aside(target, disk::look)),

@@ -1,6 +1,7 @@
 //! HTTP and HTTPS clients for addresses that users give: task services, and models outside the mesh.
 
 use anyhow::Context;
+use reqwest::redirect::Policy;
 use reqwest::{Client, Url};
 use rustls::CertificateError;
 use starling_api::units::show_time;
@@ -20,10 +21,23 @@ const CONNECT_TIME_MAX: Duration = Duration::from_secs(30);
 /// # Errors
 /// When `url` needs TLS and no CA certificate is found.
 pub fn client_for(url: &Url, time_max: Duration) -> anyhow::Result<Client> {
+    build(url, time_max, Policy::default)
+}
+
+/// As [`client_for`], but a redirect is returned as the response.
+///
+/// # Errors
+/// As [`client_for`].
+pub fn client_without_redirects(url: &Url, time_max: Duration) -> anyhow::Result<Client> {
+    build(url, time_max, Policy::none)
+}
+
+fn build(url: &Url, time_max: Duration, redirects: fn() -> Policy) -> anyhow::Result<Client> {
     let is_https = url.scheme() == "https";
     let builder = || {
         // A redirect must not take a request, with its key, out of TLS.
         let builder = Client::builder().timeout(time_max).connect_timeout(CONNECT_TIME_MAX).https_only(is_https);
+        let builder = builder.redirect(redirects());
         if is_here(url) { builder.no_proxy() } else { builder }
     };
     match builder().build() {

@@ -6,7 +6,7 @@ use starling_api::types::models::{ModelQuery, ModelView};
 use starling_api::types::nodes::{ConnectionKind, describe_device, describe_pause};
 use starling_api::types::status::{RefusedRequest, RelayStatus, Status, StoreStatus};
 use starling_api::types::waits::Wait;
-use starling_api::units::{short, show_bytes, show_time};
+use starling_api::units::{short, show_bytes, show_length, show_time};
 use starling_api::{print, routes, wall_clock};
 use starling_protocol::deployment::BundleStatus;
 use starling_protocol::record::{HostedModel, Intake};
@@ -70,6 +70,9 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
     rows.extend(machine(&status.machine));
     for view in &status.models {
         rows.extend(model(view));
+        rows.extend(
+            status.progress.iter().filter(|job| job.model == view.model).map(|job| ("progress", job.text.clone())),
+        );
         rows.extend(volunteers(&view.volunteers, status, wall_clock()).into_iter().map(|text| ("volunteer", text)));
         rows.extend(view.excluded_calls.describe().map(|text| ("excluded", text)));
     }
@@ -81,6 +84,7 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
         rows.extend(a.last_failure.iter().map(|failure| ("failure", failure.trim_end().to_owned())));
     }
     rows.extend(failures_of_clients(status).map(|failure| ("failure", failure)));
+    rows.extend(status.notification_failures.iter().map(|failure| ("notify", failure.clone())));
     rows.extend(status.slow_peers.iter().take(PEERS_SHOWN).map(|slow| ("slow", slow.to_string())));
     rows.extend(refused(&status.refused).into_iter().map(|text| ("refused", text)));
     rows.extend(doing(&status.doing, &status.waits, wall_clock()).into_iter().map(|text| ("now", text)));
@@ -190,16 +194,6 @@ fn doing(all: &[String], waits: &[Wait], now: Timestamp) -> Vec<String> {
 fn age_and_remedy(wait: &Wait, now: Timestamp) -> Option<String> {
     let (age, remedy) = (now.since(wait.since), wait.remedy.as_deref().unwrap_or_default());
     (age >= AGE_SHOWN).then(|| format!("for {}. {remedy}", show_length(age)).trim_end().to_owned())
-}
-
-/// `12 s`, `5 min`, `3 h`, `2 days`.
-fn show_length(length: Duration) -> String {
-    match length.as_secs() {
-        s @ 0..120 => format!("{s} s"),
-        s @ 120..7200 => format!("{} min", s / 60),
-        s @ 7200..172_800 => format!("{} h", s / 3600),
-        s => count(s / 86_400, "day"),
-    }
 }
 
 /// The refused requests of other nodes, the newest first.

@@ -43,6 +43,8 @@ faults! {
     UdpDropped = "udp-dropped",
     Unreachable = "unreachable",
     QuorumLost = "quorum-lost",
+    Stalled = "stalled",
+    NotifyFails = "notify-fails",
     Ticket = "ticket",
     Hidden = "hidden",
     NoDirectWay = "no-direct-way",

@@ -8,7 +8,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_protocol::node_status::{ClientCounts, MaintenanceStatus, SlowPeer};
 use starling_protocol::record::{DeviceRecord, HostedModel, Intake, Pause};
-use starling_protocol::{Hash, ModelName, NodeId, Timestamp};
+use starling_protocol::{Hash, JobId, ModelName, NodeId, Timestamp};
 use std::collections::BTreeMap;
 
 /// A node's state, its current work and its waits.
@@ -67,6 +67,27 @@ pub struct Status {
     /// The names that live nodes have given themselves with `--name`.
     #[serde(default)]
     pub names: BTreeMap<NodeId, String>,
+    /// The progress of each job that trains.
+    #[serde(default)]
+    pub progress: Vec<JobProgress>,
+    /// A sentence for each notification target whose last delivery failed.
+    #[serde(default)]
+    pub notification_failures: Vec<String>,
+}
+
+/// Whether a running job commits steps, as this node sees it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JobProgress {
+    pub model: ModelName,
+    pub job: JobId,
+    /// Null until the node knows of a step of the job.
+    pub last_step_age_ms: Option<u64>,
+    /// The time within which nine of ten recent steps came. Null until the node knows of two steps.
+    pub usual_step_ms: Option<u64>,
+    /// Whether the next step is far overdue.
+    pub stalled: bool,
+    /// The same in a sentence for people.
+    pub text: String,
 }
 
 /// The resources of the node's process.

@@ -80,6 +80,8 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         doing,
         waits: waits.iter().map(|wait| wait.to_api(quotes)).collect(),
         loading,
+        progress: node.progress.lock().clone(),
+        notification_failures: node.notifier.failures(),
         advice: waits::witness_advice(core).into_iter().collect(),
         slow_peers: [node.backend.client().slow_servers(), core.blobs().slow_peers()].concat(),
         open_to_volunteers: core.models().list().into_iter().filter(|a| a.checks_strangers).map(|a| a.model).collect(),

@@ -1,6 +1,7 @@
 //! The options of `starling node run` and `starling join`.
 
 use crate::http::settings::HttpArgs;
+use crate::notify::NotifyArgs;
 use crate::serving::judge::JudgeArgs;
 use clap::{Args, Command, FromArgMatches, ValueEnum};
 use starling_api::types::jobs::Quantization;
@@ -102,6 +103,9 @@ pub struct RunArgs {
     /// What the mesh may have of this machine.
     #[command(flatten)]
     pub gives: GivesArgs,
+    /// Notifications.
+    #[command(flatten)]
+    pub notify: NotifyArgs,
     /// The HTTP port.
     #[command(flatten)]
     pub http: HttpArgs,

@@ -8,6 +8,7 @@ use crate::config::hours::Hours;
 use crate::config::listening;
 use crate::guest::settings::GuestSettings;
 use crate::http::settings::HttpSettings;
+use crate::notify::NotifySettings;
 use crate::serving::judge::JudgeSettings;
 use crate::serving::services::Services;
 use anyhow::{Context, anyhow, bail};
@@ -98,6 +99,7 @@ pub struct RunSettings {
     /// The hours in which compute is given; `None`: always.
     pub hours: Option<Hours>,
     pub guest: GuestSettings,
+    pub notify: NotifySettings,
     /// Whether to find nodes on the local network.
     pub mdns: bool,
     pub stop_on_stdin_eof: bool,
@@ -207,6 +209,7 @@ impl RunSettings {
             cache_bytes: args.cache_memory.as_deref().map(parse_bytes).transpose().context("--cache-memory")?,
             upload: args.gives.upload.as_deref().map(parse_rate).transpose().context("--upload")?,
             hours: args.gives.hours.as_deref().map(str::parse).transpose().context("--hours")?,
+            notify: NotifySettings::new(&args.notify)?,
             mdns: args.mdns,
             stop_on_stdin_eof: args.stop_on_stdin_eof,
             store_quota_bytes,

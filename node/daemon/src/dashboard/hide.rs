@@ -44,7 +44,7 @@ pub(super) fn hidden(value: Value) -> Value {
     }
 }
 
-pub(super) fn without_addresses(text: &str) -> String {
+pub(crate) fn without_addresses(text: &str) -> String {
     let shown = |word: &str| {
         let bare = word.trim_matches(|c: char| !c.is_alphanumeric() && !matches!(c, '/' | '[' | ']' | ':'));
         let bare = bare.trim_end_matches(':');

@@ -7,7 +7,7 @@ mod assets;
 mod auth;
 mod data;
 mod diff;
-mod hide;
+pub(crate) mod hide;
 mod images;
 mod now;
 mod own;

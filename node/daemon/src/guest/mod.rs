@@ -9,6 +9,6 @@ pub mod pauses;
 pub mod preview;
 pub mod sensors;
 pub mod settings;
-mod totals_file;
+pub(crate) mod totals_file;
 pub(crate) mod traffic;
 pub(crate) mod watch;

@@ -6,7 +6,7 @@ use starling_api::data_dir::DataDir;
 use std::io::{self, ErrorKind};
 
 /// The file's content. A file that cannot be read is set aside, and the totals begin anew.
-pub(super) fn load<T: DeserializeOwned + Default>(data: &DataDir, name: &str) -> T {
+pub(crate) fn load<T: DeserializeOwned + Default>(data: &DataDir, name: &str) -> T {
     let path = data.path().join(name);
     match std::fs::read(&path).and_then(|bytes| serde_json::from_slice(&bytes).map_err(io::Error::other)) {
         Ok(totals) => totals,
@@ -24,7 +24,7 @@ pub(super) fn load<T: DeserializeOwned + Default>(data: &DataDir, name: &str) ->
 }
 
 /// Blocks.
-pub(super) fn save(data: &DataDir, name: &str, totals: &impl Serialize) {
+pub(crate) fn save(data: &DataDir, name: &str, totals: &impl Serialize) {
     if let Err(error) = data.write_json(name, totals) {
         tracing::warn!("the newest totals are only in memory: {error:#}");
     }

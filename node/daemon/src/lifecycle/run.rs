@@ -13,6 +13,7 @@ use crate::lifecycle::shutdown::Parts;
 use crate::lifecycle::{allocator, open_files, systemd};
 use crate::metrics::{self, CountedStore, CountedTransport, Metrics};
 use crate::node::Node;
+use crate::notify::Notifier;
 use crate::serving::agentjet::NodeTraining;
 use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
@@ -22,7 +23,7 @@ use crate::serving::judge;
 use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::model_loading::{Arrivals, Stage};
 use crate::serving::source::StoredSource;
-use crate::{admin, dashboard, http, waits};
+use crate::{admin, dashboard, http, progress, waits};
 use anyhow::{Context, anyhow};
 use futures::future::OptionFuture;
 use libp2p::Multiaddr;
@@ -239,6 +240,8 @@ async fn start(
         network: mesh_file.network,
         arrivals: arrivals.clone(),
         waits: Arc::default(),
+        progress: Arc::default(),
+        notifier: Arc::new(Notifier::start(&settings.notify)),
         metrics: metrics.clone(),
     };
     let training = Arc::new(NodeTraining::new(node.clone(), data.clone()));
@@ -279,6 +282,9 @@ async fn start(
     tokio::spawn(drop_the_gone(core.membership().events(), node.clone(), shutdown.clone()));
     tokio::spawn(metrics::follow_steps(node.clone(), shutdown.clone()));
     tokio::spawn(waits::watch(node.clone(), shutdown.clone()));
+    let last_look = shutdown.child_token();
+    let watch = progress::watch(node.clone(), data.clone(), settings.notify.stall_after, last_look.clone());
+    let notifications = Some((last_look, tokio::spawn(watch))).filter(|_| node.notifier.has_targets());
     tokio::spawn(tell_standing(node.clone(), shutdown.clone()));
     tokio::spawn(remember_peers(data.clone(), mesh_file, node.clone(), shutdown.clone()));
     let agents = runner.map(|runner| {
@@ -292,7 +298,7 @@ async fn start(
         });
         tokio::spawn(run_agents(runner, host, core.pauses(), shutdown.clone()))
     });
-    Ok((Parts { shutdown, agents, served, machine, core, mesh }, arrivals))
+    Ok((Parts { notifications, shutdown, agents, served, machine, core, mesh }, arrivals))
 }
 
 /// Says in the log every few seconds how far the store's upgrade is.

@@ -14,6 +14,8 @@ use tokio_util::sync::CancellationToken;
 // `docker stop` kills after 10 s. The limits of those parts that may hang add up to 9 s, with the second that the
 // runtime has in `main`: 5 for agents and running calls, 1 for the groups, 2 for the connections.
 
+/// Limit for the last notifications. It adds to the others only if a target hangs or fails.
+const NOTIFICATIONS_LIMIT: Duration = Duration::from_secs(3);
 /// Limit for agents: they have 2 s from SIGTERM to SIGKILL, and running ends 3 s.
 const AGENTS_LIMIT: Duration = Duration::from_secs(5);
 /// Limit for answers to other nodes.
@@ -27,6 +29,8 @@ const CONNECTIONS_LIMIT: Duration = Duration::from_secs(2);
 
 /// The parts of a node that have to end, in this order.
 pub(crate) struct Parts {
+    /// The watch of the jobs with the token that ends it, if it sends notifications. Its last look needs the peers.
+    pub(crate) notifications: Option<(CancellationToken, JoinHandle<()>)>,
     /// Ends every task that waits for it. The membership is first and tells the peers.
     pub(crate) shutdown: CancellationToken,
     pub(crate) agents: Option<JoinHandle<Result<(), RunError>>>,
@@ -41,6 +45,10 @@ pub(crate) struct Parts {
 impl Parts {
     /// Ends all parts, also those that hang.
     pub(crate) async fn end(self) {
+        if let Some((last_look, watch)) = self.notifications {
+            last_look.cancel();
+            within("sending notifications", NOTIFICATIONS_LIMIT, watch).await;
+        }
         self.shutdown.cancel();
         tokio::join!(
             within("agents", AGENTS_LIMIT, OptionFuture::from(self.agents)),
