@@ -12,16 +12,17 @@ use starling_protocol::wire::{CALL_LEN_BYTES_MAX, HAVE_MAX, ModelsCall, ModelsRe
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::{StoreError, consumed, steps};
 use starling_transport::{CallError, InboundError};
+use std::ops::RangeInclusive;
 use std::time::Duration;
 
 /// Limit of a question: a person waits for the answer.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 /// Members of a group that are asked one after the other.
 const MEMBERS_ASKED: usize = 3;
-/// Length of the steps in an answer, some 2,000 of them. One more makes it no longer than a call may be.
-const STEPS_LEN_BYTES: usize = 1 << 20;
+/// Length of the steps in an answer, some 250 of them: at 1 Mbit/s they arrive within half of [`ASK_LIMIT`].
+const STEPS_LEN_BYTES: usize = 128 << 10;
 /// Answers that make up a model's steps: 64 MiB.
-const ANSWERS_MAX: usize = 64;
+const ANSWERS_MAX: usize = 512;
 
 /// A question was answered neither from this node's store nor by another node. Nothing was changed; retryable.
 #[derive(Debug, thiserror::Error)]
@@ -53,53 +54,81 @@ fn bracketed(errors: &[QuestionError]) -> String {
     errors.iter().map(|error| format!("[{error}]")).collect::<Vec<_>>().join(" ")
 }
 
+/// The versions from `from` to `newest` whose steps the ascending `steps` lack. Versions jump where a branch begins, so
+/// only a step's parent tells whether something is missing before it.
+fn gaps(steps: &[StepSummary], from: PolicyVersion, newest: PolicyVersion) -> Vec<RangeInclusive<PolicyVersion>> {
+    let starts = std::iter::once(from).chain(steps.iter().map(|step| PolicyVersion(step.version.0.saturating_add(1))));
+    let ends = steps.iter().map(|step| step.parent).chain([newest]);
+    starts.zip(ends).map(|(start, end)| start..=end).filter(|gap| !gap.is_empty()).collect()
+}
+
+/// Sorts `steps`, and removes those that the newest cannot descend from: a store may have those of a branch that ended.
+fn keep_one_history(steps: &mut Vec<StepSummary>) {
+    steps.sort_unstable_by_key(|step| std::cmp::Reverse(step.version));
+    let mut parent = PolicyVersion(u64::MAX);
+    steps.retain(|step| {
+        let fits = step.version == parent || step.version < parent && step.version.steps() < parent.steps();
+        if fits {
+            parent = step.parent;
+        }
+        fits
+    });
+    steps.reverse();
+}
+
 impl NodeCore {
-    /// The steps of `model` from the version `from` on, ascending. A node that is not in the model's group, or came to it
-    /// later, asks members for them.
+    /// The steps of `model` from the version `from` on, ascending. A node that is not in the model's group, or that got
+    /// a snapshot in place of some steps, asks the members for those that it lacks. Each of them may have gaps too.
+    /// Steps that no responding member has are left out.
     ///
     /// # Errors
-    /// When neither this node nor a member that answers has them.
+    /// When neither this node nor a member that answers has any of them.
     pub async fn steps(&self, model: &ModelName, from: PolicyVersion) -> Result<Vec<StepSummary>, QuestionError> {
         // No step made version 0.
         let from = from.max(PolicyVersion(1));
-        let (mut best, _) = self.own_steps(model, from, usize::MAX).await?;
+        let announced = self.models().get(model).map(|known| known.version).unwrap_or_default();
         let applied = self.groups().state(model).map(|state| state.borrow().version);
-        let newest = applied.or_else(|| Some(self.models().get(model)?.version)).unwrap_or_default();
-        let is_whole = |steps: &[StepSummary]| steps.first().map_or(newest < from, |first| first.parent < from);
-        if is_whole(&best) && (applied.is_some() || !best.is_empty()) {
-            return Ok(best);
-        }
+        let lineage = self.groups().lineage(model);
+        let (mut steps, _) = self.own_steps(model, from, usize::MAX).await?;
+        // A node outside the group hears of steps late, so it first asks for all that there are.
+        let mut newest = applied.unwrap_or(PolicyVersion(u64::MAX));
         let mut failed = Vec::new();
-        for member in self.models().group_of(model).into_iter().filter(|n| *n != self.node()).take(MEMBERS_ASKED) {
-            match self.steps_of(member, model, from).await {
-                Ok(steps) if is_whole(&steps) => return Ok(steps),
-                Ok(steps) if steps.len() > best.len() => best = steps,
-                Ok(_fewer) => {}
-                Err(error) => failed.push(error),
+        for member in self.models().group_of(model).into_iter().filter(|n| *n != self.node()) {
+            for gap in gaps(&steps, from, newest) {
+                if let Err(error) = self.add_steps_of(member, model, gap, &mut steps).await {
+                    failed.push(error);
+                    break;
+                }
+                newest = applied.unwrap_or(announced);
             }
+            steps.retain(|step| lineage.as_ref().is_none_or(|lineage| lineage.contains(step.version)));
+            keep_one_history(&mut steps);
         }
-        if best.is_empty() && !failed.is_empty() {
+        if steps.is_empty() && !failed.is_empty() {
             return Err(QuestionError::StepsUnknown { model: model.clone(), failed });
         }
-        Ok(best)
+        Ok(steps)
     }
 
-    async fn steps_of(
+    /// Appends the steps within `gap` that `member` has.
+    async fn add_steps_of(
         &self,
         member: NodeId,
         model: &ModelName,
-        mut from: PolicyVersion,
-    ) -> Result<Vec<StepSummary>, QuestionError> {
-        let mut all: Vec<StepSummary> = Vec::new();
+        gap: RangeInclusive<PolicyVersion>,
+        steps: &mut Vec<StepSummary>,
+    ) -> Result<(), QuestionError> {
+        let mut from = *gap.start();
         for _ in 0..ANSWERS_MAX {
             let answer = self.question(member, &ModelsCall::Steps { model: model.clone(), from }).await?;
-            all.extend(answer.steps);
-            match all.last() {
-                Some(last) if answer.has_more => from = PolicyVersion(last.version.0.saturating_add(1)),
+            let last = answer.steps.last().map(|step| step.version);
+            steps.extend(answer.steps.into_iter().filter(|step| gap.contains(&step.version)));
+            match last {
+                Some(last) if answer.has_more && last < *gap.end() => from = PolicyVersion(last.0 + 1),
                 _ => break,
             }
         }
-        Ok(all)
+        Ok(())
     }
 
     /// What a job of `model` was submitted as, if this node or a member of the model's group knows it.

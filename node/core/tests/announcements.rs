@@ -13,7 +13,7 @@ use starling_protocol::roster::{Change, Decision, Level, SignedDecision, Whom};
 use starling_protocol::wire::{Gossip, ModelAnnouncement, Service, Topic};
 use starling_protocol::{Branch, Hash, ModelName, NodeId, PolicyVersion, RolloutId, Term, Timestamp};
 use starling_storage::consumed::mark_consumed;
-use starling_storage::steps::put_step;
+use starling_storage::steps::{delete_step, put_step};
 use starling_storage::{Batch, Durability, Store};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -155,8 +155,8 @@ fn train(world: &World, steps: u64) {
             let consumed = vec![rollout(version)];
             mark_consumed(&mut batch, consumed.clone(), PolicyVersion(version));
             let mut step = example_step(version, consumed);
-            // Three of these are longer than an answer.
-            step.metrics.reward.insert("x".repeat(400 << 10), 1.0);
+            // Two of these are longer than an answer.
+            step.metrics.reward.insert("x".repeat(100 << 10), 1.0);
             put_step(&mut batch, &model(), &step, step.term);
         }
         world.core(server).store().write(batch, Durability::Buffered).unwrap();
@@ -186,6 +186,39 @@ async fn whoever_was_invited_reads_the_steps_that_a_group_keeps() {
     assert!(refused.to_string().contains("only invited nodes may"), "{refused}");
     let refused = world.as_node(id(STRANGER), stranger.unreached_by(id(1))).await.unwrap_err();
     assert!(refused.to_string().contains("only invited nodes may"), "{refused}");
+}
+
+#[tokio::test(start_paused = true)]
+async fn steps_that_a_member_has_missed_come_from_the_others() {
+    let world = world().await;
+    train(&world, 12);
+    let branch = Branch { generation: 1, steps: 10, survivors: 1, opened_by: id(1) };
+    let forget = |server, versions: &[u64]| {
+        let mut batch = Batch::new();
+        versions.iter().for_each(|version| delete_step(&mut batch, &model(), PolicyVersion(*version)));
+        world.core(id(server)).store().write(batch, Durability::Buffered).unwrap();
+    };
+    let versions = async |node| {
+        let steps = world.as_node(id(node), world.core(id(node)).steps(&model(), PolicyVersion(0))).await.unwrap();
+        steps.iter().map(|step| step.version.0).collect::<Vec<_>>()
+    };
+    forget(1, &[2, 3, 4, 5, 6, 10]);
+    forget(2, &[1, 7, 8]);
+    for node in [1, 2, CLIENT] {
+        assert_eq!(versions(node).await, Vec::from_iter(1..=12), "{node}");
+    }
+    forget(2, &[3]);
+    assert_eq!(versions(1).await, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11, 12], "nobody has step 3");
+
+    // The steps of two branches never count together.
+    let mut forked = example_step(11, Vec::new());
+    forked.version = branch.version(11);
+    for server in [1, 2].map(id) {
+        let mut batch = Batch::new();
+        put_step(&mut batch, &model(), &forked, forked.term);
+        world.core(server).store().write(batch, Durability::Buffered).unwrap();
+    }
+    assert_eq!(versions(CLIENT).await, [1, 2, 4, 5, 6, 7, 8, 9, 10, forked.version.0]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -27,6 +27,8 @@ struct Summary<'a> {
     name: &'a str,
     model: ModelName,
     steps_committed: u64,
+    /// The committed steps whose records no reachable node has.
+    steps_missing: u64,
     steps_wanted: u64,
     /// `null` while it runs.
     end: Option<&'a JobEnd>,
@@ -59,13 +61,15 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
     let steps = client.call(routes::STEPS.at(model), &StepsQuery::default()).await?.steps;
     let status = details(client, model).await?;
     let history = JobHistory::read(&job, &steps);
+    let steps_missing = job.steps.saturating_sub(history.last());
     let leader = status.ledger().filter(|_| job.end.is_none());
     let dir = out.unwrap_or_else(|| folder(name, id));
     let summary = Summary {
         job: id,
         name,
         model: model.clone(),
-        steps_committed: history.last(),
+        steps_committed: history.last() + steps_missing,
+        steps_missing,
         steps_wanted: history.of,
         end: job.end.as_ref(),
         evaluations: &history.evaluations,
@@ -83,12 +87,18 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
     };
     let failures = Failures::read(&status).filter(|_| job.end.is_none());
     let note = |f: Failures| Note { tone: Tone::Look, head: format!("{}.", f.head), text: f.cause };
+    let missing = (steps_missing > 0).then(|| Note {
+        tone: Tone::Look,
+        head: format!("This report lacks {steps_missing} of the job's {} steps.", job.steps),
+        text: "Only servers that cannot be reached have their records. The other steps are numbered without them."
+            .into(),
+    });
     let mut jobs = status.local.replica.iter().flat_map(|replica| &replica.jobs);
     let settings = jobs.find(|job| job.job == id).and_then(|job| job.settings.as_ref());
     let page = Page {
         title: name.to_owned(),
         about,
-        notes: failures.map(note).into_iter().collect(),
+        notes: failures.map(note).into_iter().chain(missing).collect(),
         history: &history,
         marks: term_marks(&history),
         agents: agent_names(&status),
