@@ -127,6 +127,9 @@ pub struct Assignment {
     /// See [`Assignment::environment_seed`]; `None` if the caller brings the task, or the leader runs an older release.
     #[serde(default)]
     pub environment_seed: Option<u32>,
+    /// The number of the model's steps before the one that is to train the episode; 0 from leaders of release 0.5.0.
+    #[serde(default)]
+    pub due_after_steps: u64,
 }
 
 /// The environment seed that follows from `source`. It fits a signed 32-bit integer, which every environment takes.

@@ -200,6 +200,7 @@ mod tests {
             has_teacher: false,
             budget: Default::default(),
             environment_seed: None,
+            due_after_steps: 0,
         };
         let turn = |agent: &&str| Turn {
             grammar: None,

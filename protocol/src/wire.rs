@@ -79,6 +79,15 @@ pub enum Service {
 }
 
 impl Service {
+    /// Whether its calls keep the mesh alive. They are small and urgent, and never wait behind those of other services.
+    #[must_use]
+    pub fn is_control(self) -> bool {
+        match self {
+            Self::Swim | Self::Raft => true,
+            Self::Rollouts | Self::Blobs | Self::Leader | Self::Scoring | Self::Models | Self::Parts => false,
+        }
+    }
+
     /// The service of a call's first byte; `None` for services of newer releases.
     #[must_use]
     pub fn from_byte(b: u8) -> Option<Self> {
@@ -140,6 +149,8 @@ pub enum RolloutCall {
         after: Option<RolloutId>,
         /// Most ids in the answer.
         limit: u32,
+        /// Leaves out the rollouts that cannot count any more. Replicas of release 0.5.0 ignore it.
+        only: Option<UsableRollouts>,
     },
     /// Which of these do you hold, and which does your log say are consumed? At most [`HAVE_MAX`].
     Have(Vec<RolloutId>),
@@ -150,6 +161,15 @@ pub enum RolloutCall {
         /// The bytes that have come already.
         offset: u32,
     },
+}
+
+/// The rollouts of a job that its leader can still use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct UsableRollouts {
+    /// A training rollout is fresh if the versions of its tokens have at least this many steps.
+    pub oldest_steps: u64,
+    /// The evaluation that is running.
+    pub evaluation: Option<crate::assignment::EvalPhase>,
 }
 
 /// Most bytes in a [`RolloutReply::ImagePart`].
@@ -295,6 +315,8 @@ pub struct Generate {
     /// A full server admits requests with a lower number first. It grows with the step that trains the episode. It is 0
     /// for evaluations and applications, which somebody waits for, and from clients of release 0.4.0.
     pub priority: u32,
+    /// Orders the requests of priority 1, which a model's first steps share. It is 0 from clients of release 0.5.0.
+    pub tie_break: u8,
     /// Whether the agent reads nothing before the completion ends, so that tokens can be drawn again. Servers are not
     /// told.
     #[serde(skip)]
@@ -302,6 +324,16 @@ pub struct Generate {
 }
 
 impl Generate {
+    /// The request's priority in an engine's queue, where the lowest goes first.
+    #[must_use]
+    pub fn queue_priority(&self) -> u32 {
+        match self.priority {
+            0 => 0,
+            1 => 1 + u32::from(self.tie_break),
+            later => later.saturating_add(u8::MAX.into()),
+        }
+    }
+
     /// The grammar as a rollout stores it.
     #[must_use]
     pub fn stored_grammar(&self) -> Option<Grammar> {

@@ -22,12 +22,12 @@ pub fn note_given_up(batch: &mut Batch, model: &ModelName, step: &StepCommitted)
     batch.put(Family::Meta, key, encode(&step.consumed));
 }
 
-/// Adds to `batch` that the rollout is deleted since its job is over.
+/// Adds to `batch` that the rollout is deleted since it cannot count any more.
 pub(crate) fn note_left_over(batch: &mut Batch, rollout: RolloutId) {
     batch.put(Family::Meta, left_over_key(rollout), encode(&vec![rollout]));
 }
 
-/// Whether the rollout was deleted here since its job was over. Holders that do not know the job ask, and make no more
+/// Whether the rollout was deleted here since it could not count. Holders that do not know the job ask, and make no more
 /// copies.
 ///
 /// # Errors

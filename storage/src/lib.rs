@@ -31,6 +31,7 @@
 pub mod acknowledged;
 pub mod audit;
 pub mod blobs;
+pub mod by_use;
 pub mod consumed;
 pub mod delta;
 mod disk;

@@ -1,6 +1,7 @@
 //! Sealed rollouts by id, with an index by job.
 
 use crate::blobs::{get_checked, put_if_new};
+use crate::by_use;
 use crate::consumed::is_consumed;
 use crate::error::StoreError;
 use crate::given_up::note_left_over;
@@ -68,9 +69,8 @@ pub(crate) fn add(
     job: JobId,
 ) -> Result<bool, StoreError> {
     let is_new = put_if_new(store, batch, Family::Rollouts, id, envelope)?;
-    let key = job_rollout_key(job, id);
-    if store.get(Family::RolloutsByJob, &key)?.is_none() {
-        batch.put(Family::RolloutsByJob, key, []);
+    if is_new || store.get(Family::RolloutsByJob, &job_rollout_key(job, id))?.is_none() {
+        by_use::put_rows(batch, job, id, envelope);
     }
     Ok(is_new)
 }
@@ -176,13 +176,13 @@ pub fn page(store: &dyn Store, after: Option<(JobId, RolloutId)>, limit: usize) 
 pub fn delete_rollouts(store: &dyn Store, rollouts: &[(JobId, RolloutId)]) -> Result<(), StoreError> {
     let mut batch = Batch::new();
     for (job, id) in rollouts {
-        batch.delete(Family::RolloutsByJob, job_rollout_key(*job, *id));
+        by_use::delete_rows(store, &mut batch, *job, *id)?;
         batch.delete(Family::Rollouts, id.0);
     }
     store.write(batch, Durability::Buffered)
 }
 
-/// Deletes rollouts that no step consumed. The caller knows that their jobs are over (I4). The records that the audit
+/// Deletes rollouts that no step consumed. The caller knows that none can count any more (I4). The records that the audit
 /// needs stay: the acknowledgement, and the reason of the deletion.
 ///
 /// # Errors
@@ -191,7 +191,7 @@ pub fn delete_left_over(store: &dyn Store, rollouts: &[(JobId, RolloutId)]) -> R
     let mut batch = Batch::new();
     for (job, id) in rollouts {
         note_left_over(&mut batch, *id);
-        batch.delete(Family::RolloutsByJob, job_rollout_key(*job, *id));
+        by_use::delete_rows(store, &mut batch, *job, *id)?;
         batch.delete(Family::Rollouts, id.0);
     }
     store.write(batch, Durability::Buffered)

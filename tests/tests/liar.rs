@@ -286,6 +286,7 @@ impl Liar {
             oldest_version: Default::default(),
             can_move: false,
             priority: 0,
+            tie_break: 0,
             is_buffered: false,
             images: Vec::new(),
         };
@@ -369,7 +370,7 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
     for server in &servers {
         let stored: RolloutReply = liar.call(*server, Service::Rollouts, &put).await?;
         ensure!(!matches!(&stored, RolloutReply::Stored(ids) if !ids.is_empty()), "{stored:?}");
-        let list = RolloutCall::List { job, after: None, limit: 1000 };
+        let list = RolloutCall::List { job, after: None, limit: 1000, only: None };
         let listed: RolloutReply = liar.call(*server, Service::Rollouts, &list).await?;
         ensure!(!matches!(&listed, RolloutReply::Ids(ids) if !ids.is_empty()), "{listed:?}");
     }

@@ -43,6 +43,7 @@ mod scaling;
 mod setup;
 mod shared_steps;
 mod size;
+mod stalls;
 mod supervised;
 mod test_peer;
 mod throughput;

@@ -153,7 +153,9 @@ impl NodeCore {
         let reply = match request {
             Request::Rollouts(_) => encode(&RolloutReply::Refused(why)),
             Request::Blobs(_) => encode(&BlobReply::Refused(why)),
-            Request::Scoring(_) => encode(&ScoringReply::Refused { retryable: denied.is_pending, reason: why }),
+            Request::Scoring(_) => {
+                encode(&ScoringReply::Refused { retryable: denied.is_pending, reason: why, is_full: false })
+            }
             Request::Leader(LeaderCall { model, ask: Ask::Job(ask) }) => match self.leader(&model) {
                 Some(leader) => encode(&leader.on_denied(ask, denied)),
                 None => encode(&LeaderReply::NotLeader(None)),

@@ -6,6 +6,7 @@ mod rosters;
 use crate::access::authorization::{Authorization, MODELS_MAX};
 use crate::access::permissions::Action;
 use crate::blobs::Swarm;
+use crate::deadlines::Deadlines;
 use crate::membership::Membership;
 use crate::runtime::spawn;
 use lease_clocks::LeaseClocks;
@@ -73,6 +74,7 @@ pub struct Models {
     /// Rosters that are asked for.
     wanted: Mutex<Wanted>,
     lease_clocks: LeaseClocks,
+    deadlines: Deadlines,
 }
 
 struct DirectoryEntry {
@@ -110,6 +112,7 @@ impl Models {
             authorization,
             wanted: Mutex::default(),
             lease_clocks: LeaseClocks::default(),
+            deadlines: Deadlines::default(),
         })
     }
 
@@ -255,7 +258,8 @@ impl Models {
     }
 
     async fn ask(&self, peer: NodeId, question: &ModelsCall) -> Option<ModelsReply> {
-        let answer = self.transport.call(peer, Service::Models, encode(question).into(), ASK_LIMIT).await;
+        let answer =
+            self.deadlines.call(&*self.transport, peer, Service::Models, encode(question).into(), ASK_LIMIT).await;
         let reply = answer
             .map_err(|e| e.to_string())
             .and_then(|b| decode::<ModelsReply>("models reply", &b, CALL_LEN_BYTES_MAX).map_err(|e| e.to_string()));
@@ -367,7 +371,7 @@ impl Models {
             if !asked.insert(peer) {
                 continue;
             }
-            let answer = self.transport.call(peer, Service::Leader, body.clone().into(), limit).await;
+            let answer = self.deadlines.call(&*self.transport, peer, Service::Leader, body.clone().into(), limit).await;
             let reply = answer
                 .map_err(|e| e.to_string())
                 .and_then(|b| decode::<LeaderReply>("leader reply", &b, CALL_LEN_BYTES_MAX).map_err(|e| e.to_string()));

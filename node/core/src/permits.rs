@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 #[derive(Debug)]
-pub(crate) struct Permits<K, const EACH: usize>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
+pub struct Permits<K, const EACH: usize>(Mutex<BTreeMap<K, Weak<Semaphore>>>);
 
 impl<K, const EACH: usize> Default for Permits<K, EACH> {
     fn default() -> Self {
@@ -15,7 +15,7 @@ impl<K, const EACH: usize> Default for Permits<K, EACH> {
 }
 
 impl<K: Ord, const EACH: usize> Permits<K, EACH> {
-    pub(crate) async fn take(&self, key: K) -> Option<OwnedSemaphorePermit> {
+    pub async fn take(&self, key: K) -> Option<OwnedSemaphorePermit> {
         // The semaphore is never closed, so there always is a permit.
         self.of(key).acquire_owned().await.ok()
     }

@@ -34,6 +34,9 @@ pub enum TransferError {
     /// The peer stopped replying and fetching while the transfer was under way.
     #[error("it gives no sign of life")]
     Silent,
+    /// The transfer goes on, and another peer is asked too.
+    #[error("it takes far longer than usual")]
+    Slow,
     /// This node is shutting down.
     #[error(transparent)]
     Stopped(#[from] Stopped),

@@ -3,16 +3,20 @@
 use crate::common::{TestKey, id, job_spec, model};
 use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
 use starling_fixtures::{example_step, noise};
+use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, ModelState, StepCommitted};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::rollout::read_rollout;
+use starling_protocol::step::EvaluationCompleted;
+use starling_protocol::wire::UsableRollouts;
 use starling_protocol::{Hash, JobId, PolicyVersion, RolloutId, Term, Timestamp};
 use starling_storage::blobs::{has_blob, put_manifest_bytes};
 use starling_storage::consumed::mark_consumed;
 use starling_storage::rollouts::{has_rollout, put_rollouts};
+use starling_storage::schema::job_rollout_key;
 use starling_storage::steps::put_step;
-use starling_storage::{Batch, Durability, MemoryStore, SharedStore, Store, audit, given_up};
+use starling_storage::{Batch, Durability, Family, MemoryStore, SharedStore, Store, audit, by_use, given_up};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -139,6 +143,60 @@ fn what_a_job_leaves_over_goes_after_its_time_once_the_job_has_ended() {
     assert!(report.is_clean() && report.consumed_and_deleted >= 1, "{report:?}");
 }
 
+/// Rollouts of version 1: one for training, and one for each of two evaluations.
+fn put_one_of_each_use(store: &dyn Store) -> [RolloutId; 3] {
+    let evaluates = |phase| Purpose::Eval { phase, greedy: false, slot: 0 };
+    [Purpose::Train, evaluates(EvalPhase::Start), evaluates(EvalPhase::Step(1))].map(|purpose| {
+        let mut rollout = read_rollout(&crate::holders::seal(1, TestKey(id(1))).bytes).unwrap();
+        rollout.purpose = purpose;
+        let sealed = rollout.seal(&TestKey(id(1))).unwrap();
+        put_rollouts(store, &[(sealed.id, &sealed.bytes, JOB)], Durability::Synced).unwrap();
+        sealed.id
+    })
+}
+
+#[test]
+fn stale_rollouts_and_those_of_past_evaluations_expire_while_their_job_runs() {
+    for (steps, held) in [(17, [true, false, true]), (18, [false, false, true])] {
+        let mut r = replica(steps);
+        let ids = put_one_of_each_use(&*r.store);
+        let evaluation = EvaluationCompleted {
+            job: JOB,
+            phase: EvalPhase::Start,
+            version: PolicyVersion(0),
+            scores: BTreeMap::new(),
+        };
+        r.state.jobs[0].evaluations.push(evaluation);
+        r.collect(&mut Collector::default(), &r.known(Timestamp(2) + 2 * HOUR));
+        assert_eq!(r.held(&ids), [true; 3]);
+        r.collect(&mut Collector::default(), &r.known(Timestamp(2) + 3 * HOUR));
+        assert_eq!(r.held(&ids), held);
+        let keys = r.store.scan(Family::Meta, b"by_use/", Some(b"by_use0"), 10).unwrap();
+        assert_eq!(keys.len(), held.iter().filter(|is_held| **is_held).count());
+        assert!(audit(&[r.store.clone() as SharedStore], ids).unwrap().is_clean());
+    }
+}
+
+#[test]
+fn rollouts_that_an_older_release_has_stored_are_listed_by_their_use() {
+    let store = MemoryStore::new();
+    let ids @ [trains, _, evaluates] = put_one_of_each_use(&store);
+    let mut batch = Batch::new();
+    batch.delete_range(Family::Meta, b"by_use/".to_vec(), b"by_use0".to_vec());
+    for id in ids {
+        batch.put(Family::RolloutsByJob, job_rollout_key(JOB, id), []);
+    }
+    store.write(batch, Durability::Synced).unwrap();
+    by_use::complete(&store).unwrap();
+    let page = |oldest_steps, evaluation, after| {
+        by_use::list_usable(&store, JOB, UsableRollouts { oldest_steps, evaluation }, after, 1).unwrap()
+    };
+    let (running, first, second) = (Some(EvalPhase::Step(1)), trains.min(evaluates), trains.max(evaluates));
+    assert_eq!([page(1, None, None), page(2, running, None)], [[trains], [evaluates]]);
+    assert_eq!([page(0, running, None), page(0, running, Some(first))], [[first], [second]]);
+    assert_eq!(page(2, Some(EvalPhase::End), None), []);
+}
+
 /// Whoever sealed it said so, and would fill the disk for ever.
 #[test]
 fn an_episode_that_claims_to_end_in_a_thousand_years_goes_with_its_job() {
@@ -175,10 +233,7 @@ fn a_replica_that_came_by_a_snapshot_goes_by_the_next_step_that_it_knows() {
     let r = replica(4);
     let mut batch = Batch::new();
     for version in 1..=3 {
-        batch.delete(
-            starling_storage::Family::Models,
-            starling_storage::schema::step_key(&model(), PolicyVersion(version)),
-        );
+        batch.delete(Family::Models, starling_storage::schema::step_key(&model(), PolicyVersion(version)));
     }
     r.store.write(batch, Durability::Synced).unwrap();
     let mut collector = Collector::default();

@@ -83,7 +83,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
             spoiled: None,
             continued: None,
         })),
-        Action::ListRollouts => rollouts(RolloutCall::List { job: JOB, after: None, limit: 1 }),
+        Action::ListRollouts => rollouts(RolloutCall::List { job: JOB, after: None, limit: 1, only: None }),
         Action::ListChunks => blobs(BlobCall::Have(Vec::new())),
         Action::PlaceChunks => blobs(BlobCall::Hold { manifests: Vec::new(), from, delta: None }),
         Action::ReadHistory => question(ModelsCall::Steps { model: model(), from: PolicyVersion(1) }),

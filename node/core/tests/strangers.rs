@@ -145,7 +145,7 @@ async fn a_stranger_reads_its_own_rollouts_alone_and_has_nobody_hold_anything() 
     let all: Vec<RolloutId> = others.iter().copied().chain([own.id]).collect();
     let reply = asks_for_rollouts(&world, STRANGER, &RolloutCall::Get(all.clone())).await;
     assert_eq!(reply, RolloutReply::Bodies(vec![own.bytes.into()]));
-    for call in [RolloutCall::Have(all.clone()), RolloutCall::List { job: JOB, after: None, limit: 9 }] {
+    for call in [RolloutCall::Have(all.clone()), RolloutCall::List { job: JOB, after: None, limit: 9, only: None }] {
         assert!(matches!(asks_for_rollouts(&world, STRANGER, &call).await, RolloutReply::Refused(_)), "{call:?}");
         assert!(!matches!(asks_for_rollouts(&world, 99, &call).await, RolloutReply::Refused(_)), "{call:?}");
     }
@@ -280,6 +280,7 @@ pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) 
         oldest_version: Default::default(),
         can_move: false,
         priority: 0,
+        tie_break: 0,
         is_buffered: false,
         images: Vec::new(),
     }

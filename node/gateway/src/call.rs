@@ -207,6 +207,7 @@ impl Call {
                 oldest_version: Default::default(),
                 can_move: false,
                 priority: 0,
+                tie_break: 0,
                 images: spans,
                 is_buffered: !settings.is_streamed,
             },

@@ -184,6 +184,7 @@ impl Backend for NullBackend {
             has_teacher: false,
             budget: Default::default(),
             environment_seed: None,
+            due_after_steps: 0,
         })
     }
 

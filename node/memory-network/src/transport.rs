@@ -6,9 +6,10 @@ use std::time::Duration;
 
 use async_trait::async_trait;
 use bytes::Bytes;
+use starling_core::permits::Permits;
 use starling_protocol::NodeId;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, GOSSIP_LEN_BYTES_MAX, Service, Topic};
-use starling_transport::{CallError, FrameStream, InboundError, SharedTransport, Transport};
+use starling_transport::{CALLS_PER_PEER, CallError, FrameStream, InboundError, SharedTransport, Transport};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
 
@@ -24,6 +25,8 @@ pub struct MemoryTransport {
     network: Arc<MemoryNetwork>,
     node: NodeId,
     slot: Slot,
+    /// By the run of the peer's process, and by whether the calls are control calls.
+    calls: Permits<(u64, bool), CALLS_PER_PEER>,
 }
 
 /// The outcome of a dial.
@@ -54,7 +57,7 @@ impl Drop for Waiting {
 
 impl MemoryTransport {
     pub(crate) fn new(network: Arc<MemoryNetwork>, node: NodeId, slot: Slot) -> Self {
-        Self { network, node, slot }
+        Self { network, node, slot, calls: Permits::default() }
     }
     /// The same transport as the trait object that the node's services take.
     #[must_use]
@@ -212,6 +215,10 @@ impl Transport for MemoryTransport {
         }
         let slot = self.peer(peer);
         let process = self.reach(peer, slot, limit).await?;
+        // The caller's future holds the permit, so code that stops polling its calls stalls here.
+        let Ok(_permit) = timeout_at(deadline, self.calls.take((process.run, service.is_control()))).await else {
+            return Err(silence);
+        };
         let mut waiting = self.request(slot, &process, service, body);
         drop(process);
         // The sender waits in the network until the answer comes or `waiting` is dropped.

@@ -27,6 +27,8 @@ const HEADER_LEN: usize = 5;
 pub(crate) const SERVER_IDLE: Duration = Duration::from_secs(120);
 /// Limit for a whole request to arrive, and for its answer to leave: 4 MiB at 70 KiB/s.
 const REQUEST_LIMIT: Duration = Duration::from_secs(60);
+/// Limit for an answer that waits for its turn on a limited uplink. Its caller's deadline usually ends it long before.
+const QUEUED_ANSWER_LIMIT: Duration = Duration::from_secs(600);
 /// Longest reason of a refusal.
 const REASON_LEN_BYTES_MAX: usize = 4 << 10;
 /// Points for one malformed request; see `score.rs`.
@@ -201,7 +203,13 @@ async fn serve_all(shared: &Shared, peer: NodeId, connection: ConnectionId, io: 
                 let message = Message::new(service, body.len(), of_new_step);
                 let window = link.window(connection, message);
                 let sent = io.write_in_turn(&shared.upload, window.as_deref(), message, &header, &body);
-                let sent = timeout(REQUEST_LIMIT, sent).await;
+                let limit = if shared.upload.is_limited() { QUEUED_ANSWER_LIMIT } else { REQUEST_LIMIT };
+                let sent = tokio::select! {
+                    biased;
+                    sent = timeout(limit, sent) => sent,
+                    // Over TCP, a write to a caller that has hung up does not fail: it blocks once the window is full.
+                    Ok(false) | Err(_) = inbox.fill(io, HEADER_LEN) => return Ok(()),
+                };
                 sent.map_err(|_elapsed| io::Error::from(io::ErrorKind::TimedOut))??;
                 if link.leads_outside() {
                     shared.uplink.count(body.len());

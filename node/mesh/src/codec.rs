@@ -138,7 +138,11 @@ impl Duplex {
             if let Some(turn) = &turn {
                 turn.pay(header.len() + piece.len()).await;
             }
-            self.write(std::mem::take(&mut header), piece).await?;
+            let write = self.write(std::mem::take(&mut header), piece);
+            match &turn {
+                Some(turn) => turn.aside_if_blocked(write).await?,
+                None => write.await?,
+            }
             if rest.is_empty() {
                 return Ok(());
             }

@@ -103,7 +103,7 @@ impl Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
-            calls_per_peer: 64,
+            calls_per_peer: starling_transport::CALLS_PER_PEER,
             streams_per_peer: 128,
             inbound_streams_per_connection: 384,
             inbound_call_memory_bytes: 256 << 20,

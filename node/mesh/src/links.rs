@@ -23,16 +23,6 @@ pub(crate) const CLIENT_IDLE: Duration = Duration::from_secs(30);
 /// This many peers share the memory of inbound calls, if each uses as much as it can get.
 const PEERS_AT_ONCE: usize = 8;
 
-/// Whether a service keeps the mesh alive (small and urgent calls) or carries its load.
-pub(crate) fn is_control(service: Service) -> bool {
-    match service {
-        Service::Swim | Service::Raft => true,
-        Service::Rollouts | Service::Blobs | Service::Leader | Service::Scoring | Service::Models | Service::Parts => {
-            false
-        }
-    }
-}
-
 /// All connections to one peer. Created with the first, dropped after the last.
 pub(crate) struct Link {
     pub(crate) node: NodeId,
@@ -128,12 +118,12 @@ impl Link {
 
     /// The semaphore for calls of a service.
     pub(crate) fn calls(&self, service: Service) -> &Semaphore {
-        if is_control(service) { &self.control } else { &self.bulk }
+        if service.is_control() { &self.control } else { &self.bulk }
     }
 
     /// The semaphore for the peer's own requests to a service.
     pub(crate) fn served_memory(&self, service: Service) -> &Semaphore {
-        if is_control(service) { &self.served_control } else { &self.served_bulk }
+        if service.is_control() { &self.served_control } else { &self.served_bulk }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {

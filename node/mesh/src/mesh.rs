@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout_at};
+use tokio_util::task::AbortOnDropHandle;
 
 /// Limit for the start of all listeners.
 const START_LIMIT: Duration = Duration::from_secs(5);
@@ -303,7 +304,7 @@ impl Transport for Mesh {
             return Err(CallError::TooLong { got: body.len(), max: CALL_LEN_BYTES_MAX });
         }
         let deadline = Instant::now() + limit;
-        let late = || CallError::Timeout { peer, after: limit };
+        let late = move || CallError::Timeout { peer, after: limit };
         if peer == self.shared.local {
             let answer = timeout_at(deadline, calls::call_local(&self.shared, service, body)).await;
             return answer.unwrap_or_else(|_elapsed| Err(late()));
@@ -313,9 +314,18 @@ impl Transport for Mesh {
             Err(_elapsed) => return Err(self.still_dialling(peer, limit)),
         };
         let _in_use = self.shared.in_use(peer);
-        timeout_at(deadline, calls::call(&self.shared, &link, service, &body))
-            .await
-            .unwrap_or_else(|_elapsed| Err(late()))
+        let shared = Arc::clone(&self.shared);
+        let call = async move {
+            timeout_at(deadline, calls::call(&shared, &link, service, &body))
+                .await
+                .unwrap_or_else(|_elapsed| Err(late()))
+        };
+        if service.is_control() {
+            return call.await;
+        }
+        // The call holds one of the peer's permits and a place in the uplink's queue. In a task of its own, it gives
+        // them back even if its caller is busy with something else.
+        AbortOnDropHandle::new(tokio::spawn(call)).await.unwrap_or(Err(CallError::Closed))
     }
 
     async fn open_generate(&self, peer: NodeId, limit: Duration) -> Result<FrameStream, CallError> {

@@ -3,7 +3,7 @@
 use crate::config::{Limits, Names, without_peer};
 use crate::duplicate_identity::LivesOfNodes;
 use crate::error::Failure;
-use crate::links::{Link, Opened, is_control};
+use crate::links::{Link, Opened};
 use crate::reach::{Reach, is_of_device, is_relayed};
 use crate::relay::{Relay, Relaying};
 use crate::substreams::{Kind, OpenError};
@@ -203,7 +203,7 @@ impl Shared {
 
     /// The semaphore for the memory of a service's inbound calls.
     pub(crate) fn call_memory(&self, service: Service) -> &Semaphore {
-        if is_control(service) { &self.control_memory } else { &self.bulk_memory }
+        if service.is_control() { &self.control_memory } else { &self.bulk_memory }
     }
 
     // Links.

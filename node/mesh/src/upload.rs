@@ -45,7 +45,7 @@ pub(crate) enum Message {
 
 impl Message {
     pub(crate) fn new(service: Service, len: usize, of_new_step: bool) -> Self {
-        match (crate::links::is_control(service), of_new_step) {
+        match (service.is_control(), of_new_step) {
             (true, _) => Self::Control,
             (false, _) if len <= SMALL_LEN_BYTES => Self::Waits(Kind::Small),
             (false, true) => Self::Waits(Kind::Step),
@@ -189,6 +189,15 @@ impl Turn {
         let waited = wait.await;
         self.limit.lock().waiting.insert(self.place, Arc::clone(&self.woken));
         waited
+    }
+
+    /// Awaits the `write` of a piece. A peer that does not read blocks it, and must not block the whole uplink.
+    pub(crate) async fn aside_if_blocked<T>(&self, write: impl Future<Output = T>) -> T {
+        let mut write = std::pin::pin!(write);
+        match tokio::time::timeout(BURST, &mut write).await {
+            Ok(written) => written,
+            Err(_blocked) => self.aside(write).await,
+        }
     }
 
     fn leave(&self) {

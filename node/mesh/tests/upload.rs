@@ -1,6 +1,6 @@
 //! The limit of what a node sends, counted outside of it.
 
-use crate::common::{Over, config, start, stop, until};
+use crate::common::{Over, config, start, start_with, stop, until};
 use bytes::Bytes;
 use starling_fixtures::check_timing;
 use starling_mesh::MeshConfig;
@@ -78,5 +78,41 @@ async fn a_node_sends_as_much_as_it_may_and_heartbeats_do_not_wait() {
     // Each long answer takes half a second, and three others wait with it.
     check_timing(slowest < Duration::from_millis(500), format!("{slowest:?}"));
     asking.iter().for_each(tokio::task::JoinHandle::abort);
+    stop(vec![a, b]).await;
+}
+
+/// Servers that fetch weights hang up whenever another peer has sent a chunk first.
+#[tokio::test]
+async fn answers_whose_callers_have_hung_up_do_not_block_the_uplink() {
+    let a = start(MeshConfig { upload: Some(UPLOAD), ..config(1, Over::Tcp) }).await;
+    let (b, c) = (start_with(2, Over::Tcp, &a).await, start_with(3, Over::Tcp, &a).await);
+    let chunk = Bytes::from_static(b"chunk");
+    let calls = (0..4).map(|_| b.mesh.call(a.id(), Service::Blobs, chunk.clone(), LIMIT));
+    tokio::select! {
+        biased;
+        () = until("the answers are queued", || a.logic.seen.lock().chunks == 4) => {}
+        _ = futures::future::join_all(calls) => panic!("the answers came before the calls"),
+    }
+    assert_eq!(c.mesh.call(a.id(), Service::Blobs, chunk, LIMIT / 2).await.unwrap().len(), 1 << 20);
+    stop(vec![a, b, c]).await;
+}
+
+#[tokio::test]
+async fn calls_that_nobody_polls_and_streams_that_nobody_reads_block_no_other_call() {
+    let a = start(MeshConfig { upload: Some(UPLOAD), ..config(1, Over::Tcp) }).await;
+    let b = start_with(2, Over::Tcp, &a).await;
+    until("they are connected", || a.mesh.is_connected(b.id())).await;
+    let call = || a.mesh.call(b.id(), Service::Blobs, Bytes::from_static(b"x"), LIMIT / 2);
+    let mut unpolled: Vec<_> = (0..2 * starling_transport::CALLS_PER_PEER).map(|_| call()).collect();
+    for call in &mut unpolled {
+        assert!(futures::poll!(call).is_pending());
+    }
+    call().await.unwrap();
+    drop(unpolled);
+
+    // The frame comes back, and is longer than the stream's window.
+    let mut unread = b.mesh.open_generate(a.id(), LIMIT).await.unwrap();
+    unread.send.send(vec![0; starling_protocol::wire::FRAME_LEN_BYTES_MAX].into()).await.unwrap();
+    b.mesh.call(a.id(), Service::Blobs, Bytes::from_static(b"chunk"), LIMIT / 2).await.unwrap();
     stop(vec![a, b]).await;
 }

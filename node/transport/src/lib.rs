@@ -12,6 +12,9 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
+/// The calls that may be in flight to one peer: so many [control calls](Service::is_control), and as many others.
+pub const CALLS_PER_PEER: usize = 64;
+
 /// A call got no answer. None of these says whether the peer acted on the request, except `NotConnected`, `Unknown` and
 /// `TooLong`, where it did not.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

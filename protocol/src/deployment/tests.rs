@@ -175,6 +175,7 @@ fn episode(group: u64, purpose: Purpose) -> Assignment {
         has_teacher: false,
         budget: Default::default(),
         environment_seed: None,
+        due_after_steps: 0,
     }
 }
 

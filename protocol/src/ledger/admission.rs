@@ -7,6 +7,7 @@ use crate::consumed::CONSUMED_STEPS_KEPT;
 use crate::ids::{EpisodeId, GroupId, PolicyVersion};
 use crate::planted::{self, Bug};
 use crate::rollout::{Rollout, VerifiedRollout};
+use crate::wire::UsableRollouts;
 
 /// The token sequences that a model can be trained on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -78,6 +79,16 @@ pub enum Surplus {
 }
 
 impl Ledger {
+    /// The rollouts that could be accepted now.
+    #[must_use]
+    pub fn usable_rollouts(&self) -> UsableRollouts {
+        let staleness_max = if planted::has(Bug::AdmitStale) { u64::MAX } else { self.job.spec.staleness_max.into() };
+        UsableRollouts {
+            oldest_steps: self.version.steps().saturating_sub(staleness_max),
+            evaluation: self.evaluation.as_ref().map(|evaluation| evaluation.phase()),
+        }
+    }
+
     /// Decides on a verified rollout. Any node may deliver it, and more than once.
     pub fn handle_rollout(&mut self, verified: VerifiedRollout) -> Admission {
         let client = verified.rollout.gateway;

@@ -6,7 +6,7 @@ use super::state::leases::{Lease, LeaseTarget};
 use super::state::tasks::TaskPlace;
 use crate::assignment::{Assignment, HeldLease, Purpose, environment_seed};
 use crate::collection::no_task;
-use crate::ids::{EpisodeId, GroupId, NodeId, PolicyVersion, TaskRef};
+use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
 use crate::role::{RoleSpec, Roles};
 use crate::sampling::Sampling;
 use crate::time::Timestamp;
@@ -20,7 +20,7 @@ pub const CLAIM_MAX: usize = 256;
 /// take slots for nothing.
 pub(super) const CLAIM_TASKS_LEN_BYTES_MAX: usize = 1 << 20;
 /// The most episodes of an evaluation that run at once.
-const EVAL_RUNNING_MAX: usize = 512;
+pub(super) const EVAL_RUNNING_MAX: usize = 512;
 
 /// The ledger's reply to a claim.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -51,7 +51,7 @@ struct TakenSlot {
     group: GroupId,
     attempt: u32,
     purpose: Purpose,
-    oldest_version: PolicyVersion,
+    due_after_steps: u64,
     /// The seed of a lost episode that this one repeats.
     lost_seed: Option<u64>,
 }
@@ -217,8 +217,8 @@ impl Ledger {
         let next = self.orders[set].take_next(skips_adoptable);
         let place = TaskPlace { set, is_heldout: false, index: next.task_index };
         let task = self.tasks.task_ref(place).unwrap_or_else(no_task);
-        let group = OpenGroup::new(task, set, next.position, self.oldest_version_for(set, next.rank));
-        self.insert_group(OpenGroup { rank: next.rank, timed_out_groups: next.timed_out_groups, ..group })
+        let group = self.new_group(task, set, next.position, next.rank);
+        self.insert_group(OpenGroup { timed_out_groups: next.timed_out_groups, ..group })
     }
 
     pub(super) fn insert_group(&mut self, group: OpenGroup) -> GroupId {
@@ -238,6 +238,14 @@ impl Ledger {
             episode = episode.ending_at(now + self.untrusted_lease_length(set) + extension.unwrap_or_default());
         }
         let slot = self.take_slot(now, target, episode);
+        let looks_adoptable = match target {
+            LeaseTarget::Group(id) => self.ids.is_of_former_leader(id),
+            LeaseTarget::Eval(_) => true,
+            LeaseTarget::Caller => false,
+        };
+        if looks_adoptable {
+            self.adoption.note_leased(now, episode);
+        }
         let seed = slot.lost_seed.unwrap_or(new_seed);
         let lease = Lease {
             seed: Some(seed),
@@ -275,7 +283,11 @@ impl Ledger {
             roles: self.roles(),
             signature: None,
             task_len_bytes: line.map_or(0, |line| line.len_bytes),
-            oldest_version: slot.oldest_version,
+            oldest_version: match slot.purpose {
+                Purpose::Train => self.oldest_version_after(slot.due_after_steps),
+                Purpose::Eval { .. } => self.version,
+            },
+            due_after_steps: slot.due_after_steps,
         }
     }
 
@@ -305,7 +317,7 @@ impl Ledger {
                     group: id,
                     attempt: group.attempts - 1,
                     purpose: Purpose::Train,
-                    oldest_version: group.oldest_version,
+                    due_after_steps: group.due_after_steps,
                     lost_seed,
                 }
             }),
@@ -316,18 +328,17 @@ impl Ledger {
                     group: GroupId::default(),
                     attempt: slot.begin(episode),
                     purpose: Purpose::Eval { phase, greedy: slot.is_greedy, slot: u32::try_from(number).ok()? },
-                    oldest_version: self.version,
+                    due_after_steps: self.version.steps(),
                     lost_seed: None,
                 })
             }),
             LeaseTarget::Caller => {
                 let steps_in_training = u64::from(self.groups.has_batch());
-                let slack = u64::from(self.job.spec.staleness_max).saturating_sub(steps_in_training);
                 Some(TakenSlot {
                     group: GroupId::default(),
                     attempt: 0,
                     purpose: Purpose::Train,
-                    oldest_version: self.lineage.back(self.version, slack),
+                    due_after_steps: self.version.steps() + steps_in_training,
                     lost_seed: None,
                 })
             }

@@ -7,8 +7,9 @@
 //! on, and trains if it ends before it is stale.
 
 use super::Ledger;
+use super::state::groups::OpenGroup;
 use super::state::leases::Lease;
-use crate::ids::{EpisodeId, GroupId, NodeId, PolicyVersion};
+use crate::ids::{EpisodeId, GroupId, NodeId, PolicyVersion, TaskRef};
 use crate::planted::{self, Bug};
 use std::time::Duration;
 
@@ -96,17 +97,26 @@ impl Ledger {
         self.adoption.is_in_grace_period(self.now) && selected.iter().any(overtakes)
     }
 
-    /// The oldest version whose tokens will still be fresh in the step of a group that is opened now with this rank.
-    pub(super) fn oldest_version_for(&self, set: usize, rank: u64) -> PolicyVersion {
+    /// A group that is opened now, and is due in the step that follows from its rank.
+    pub(super) fn new_group(&self, task: TaskRef, set: usize, position: u64, rank: u64) -> OpenGroup {
         let staleness_max = self.job.spec.staleness_max;
         let mut groups_ahead = self.groups.count_up_to_rank(set, rank) + self.orders[set].free().range(..rank).count();
-        // Each step that trains before this group uses up one version of the allowed staleness.
-        let mut slack = u64::from(staleness_max);
+        let mut steps = self.version.steps();
         for counts in self.mix.coming_steps(&self.job).take(staleness_max as usize) {
             let Some(rest) = groups_ahead.checked_sub(counts[set] as usize) else { break };
             groups_ahead = rest;
-            slack -= 1;
+            steps += 1;
         }
+        OpenGroup {
+            rank,
+            due_after_steps: steps,
+            ..OpenGroup::new(task, set, position, self.oldest_version_after(steps))
+        }
+    }
+
+    /// The oldest version whose tokens will still be fresh once the model has made `steps` steps.
+    pub(super) fn oldest_version_after(&self, steps: u64) -> PolicyVersion {
+        let slack = (self.version.steps() + u64::from(self.job.spec.staleness_max)).saturating_sub(steps);
         self.lineage.back(self.version, slack)
     }
 

@@ -131,8 +131,8 @@ impl PartTable {
     pub fn assign(&mut self, server: NodeId, now_s: f64) -> Option<usize> {
         let worker = self.workers.get(&server)?;
         let is_leader = server == self.leader;
-        // The first part of an unmeasured server shows its speed.
-        if !is_leader && !worker.before.is_measured && worker.computed_cost == 0.0 && worker.begun_s.is_some() {
+        // One part shows the speed of a server and of its uplink, and costs little if its sum does not come in time.
+        if !is_leader && !worker.before.is_measured && worker.begun_s.is_some() {
             return None;
         }
         let others_done_s = self.done_without(server, now_s);
@@ -166,6 +166,17 @@ impl PartTable {
         let whole_step_s = self.workers[&self.leader].seconds_for(self.parts.iter().map(|(shape, _)| shape.cost).sum());
         let least_s = if worker.before.is_measured { 0.0 } else { whole_step_s };
         seconds((LATE_FACTOR * worker.seconds_for(worker.cost_under_way)).max(least_s) + GRACE_S)
+    }
+
+    /// Whether the leader should compute the parts of `server` itself, because it has been idle for as long as all missing
+    /// parts would take it. It cannot begin sooner and take the first result, since a sum cannot be divided.
+    #[must_use]
+    pub fn is_overdue(&self, server: NodeId, now_s: f64) -> bool {
+        let leader = &self.workers[&self.leader];
+        let holds_parts = |node| self.parts.iter().any(|(_, state)| *state == PartState::Held(node));
+        let missing = self.parts.iter().filter(|(_, state)| *state != PartState::Added);
+        let alone_s = leader.seconds_for(missing.map(|(shape, _)| shape.cost).sum());
+        holds_parts(server) && !holds_parts(self.leader) && now_s - leader.heard_s > alone_s.max(GRACE_S)
     }
 
     /// Notes that `server` has computed a part. The leader's own parts are in its gradient at once.
@@ -335,6 +346,23 @@ mod tests {
             let last_failure_s = contributors.iter().map(|it| it.2).filter(|at| *at < took_s).fold(0.0, f64::max);
             assert!(took_s <= 65.0 || took_s <= last_failure_s + 64.0, "seed {seed}: {took_s}");
         }
+    }
+
+    #[test]
+    fn an_unmeasured_server_gets_one_part_which_an_idle_leader_takes_back() {
+        let server = NodeId([1; 32]);
+        let mut table = PartTable::new([part(8.0); 3], LEADER, pace(1.0, 0.0));
+        table.join(server, Pace { is_measured: false, ..pace(8.0, 0.0) }, ABLE);
+        assert_eq!(table.assign(server, 0.0), Some(0));
+        table.note_computed(server, 0, 1.0);
+        assert_eq!(table.assign(server, 1.0), None);
+        table.close(server);
+        for begun_s in [0.0, 8.0] {
+            let own = table.assign(LEADER, begun_s).unwrap();
+            assert!(!table.is_overdue(server, 1000.0), "the leader is busy");
+            table.note_computed(LEADER, own, begun_s + 8.0);
+        }
+        assert_eq!([23.9, 24.1].map(|now_s| table.is_overdue(server, now_s)), [false, true]);
     }
 
     #[test]

@@ -81,6 +81,7 @@ fn assignment() -> Assignment {
         has_teacher: false,
         budget: Default::default(),
         environment_seed: None,
+        due_after_steps: 0,
     }
 }
 

@@ -43,6 +43,8 @@ pub enum ScoringReply {
         retryable: bool,
         /// The cause in words.
         reason: String,
+        /// Whether the server only lacks room in its queue.
+        is_full: bool,
     },
     /// Answer to [`ScoringCall::ExpandImage`].
     ImageTokens(Vec<u32>),
@@ -147,6 +149,9 @@ mod tests {
         let scores = Scores { version: PolicyVersion(3), logprobs: vec![0.0], top: vec![(1, -2.0)], next };
         let bytes = [0, 3, 1, 0, 0, 0, 0, 1, 1, 0, 0, 0, 0xc0, 1, 7, 0, 0, 0x80, 0xbf];
         assert_eq!(encode(&ScoringReply::Scores(scores)), bytes);
-        assert_eq!(encode(&ScoringReply::Refused { retryable: true, reason: "x".into() }), [1, 1, 1, b'x']);
+        assert_eq!(
+            encode(&ScoringReply::Refused { retryable: true, reason: "x".into(), is_full: false }),
+            [1, 1, 1, b'x']
+        );
     }
 }

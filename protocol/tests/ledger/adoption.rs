@@ -232,3 +232,35 @@ fn an_episode_counts_from_its_holder_alone_and_fills_one_place_of_all_groups() {
     assert!(matches!(l.handle_rollout(again), Admission::Invalid(_)));
     assert_eq!((l.accepted(), l.adopted_groups()), (2, 0));
 }
+
+#[test]
+fn an_older_run_displaces_its_replacement_for_as_long_as_its_lease_lasts() {
+    for at_start in [false, true] {
+        let mut spec = spec();
+        spec.lease_ttl_ms = 120_000;
+        spec.evaluate = EvaluateSpec { at_start, samples: 20, ..EvaluateSpec::default() };
+        let older = claim(&mut ledger(spec.clone()), ALICE, 100);
+        let older: Vec<_> = older.iter().collect();
+        for (back_at, lasts) in [(12_000, true), (119_000, true), (121_000, false)] {
+            let mut l = next_ledger(spec.clone());
+            l.handle_timeout(Timestamp(0));
+            let newer = l.handle_claim(Timestamp(7000), BOB, 100, 0, &[]).assignments;
+            assert_eq!(newer.len(), older.len());
+            let lost = [(ALICE, older.clone()), (BOB, newer.iter().collect())]
+                .map(|(client, held)| renew(&mut l, back_at, client, &held).len());
+            assert_eq!(lost, if lasts { [0, older.len()] } else { [older.len(), 0] }, "{at_start}, {back_at}");
+        }
+    }
+}
+
+#[test]
+fn a_displaced_replacement_displaces_no_other() {
+    let mut spec = spec();
+    spec.group_size = 3;
+    let older = claim(&mut ledger(spec.clone()), ALICE, 3);
+    let mut l = next_ledger(spec);
+    assert_eq!(renew(&mut l, 0, ALICE, &[&older[0]]), []);
+    let [first, second] = [600, 700].map(|at| l.handle_claim(Timestamp(at), BOB, 1, 0, &[]).assignments.remove(0));
+    assert_eq!(renew(&mut l, 800, ALICE, &[&older[1]]), []);
+    assert_eq!(renew(&mut l, 900, BOB, &[&second, &first]), [second.episode]);
+}

@@ -155,9 +155,9 @@ fn places_that_a_dead_leader_opened_and_nobody_returned_are_opened_again() {
     assert_eq!([early[0].task.index, early[2].task.index], [order[4], order[5]]);
     let late = ledger.handle_claim(Timestamp(7_000), BOB, 4, 0, &[]).assignments;
     assert_eq!([late[0].task.index, late[2].task.index], [order[0], order[2]]);
-    // A client that comes back after all finds the task's new group, as far as there is room in it.
+    // A client that comes back after all finds the task's new group, in which a newer run gives way.
     let back = &given[0];
-    assert_eq!(renew(&mut ledger, 7_100, ALICE, &[back]), [back.episode]);
+    assert_eq!(renew(&mut ledger, 7_100, ALICE, &[back]), []);
     assert_eq!(ledger.handle_rollout(rollout(back, 1.0)), Admission::Accepted, "its episode is as good as another");
     assert_eq!((ledger.running(), ledger.accepted()), (7, 1), "and one of the others is surplus");
 }

@@ -137,3 +137,10 @@ fn whole_groups_of_later_steps_do_not_count_for_the_next_one() {
     end(&mut l, &given[..2]);
     assert_eq!(l.groups_of_next_step(), 1);
 }
+
+#[test]
+fn episodes_of_a_models_first_steps_know_their_step() {
+    let given = claim(&mut ledger(small(1)), ALICE, 4);
+    let due: Vec<_> = given.iter().map(|a| (a.oldest_version.steps(), a.due_after_steps)).collect();
+    assert_eq!(due, [(0, 0), (0, 0), (0, 1), (0, 1)]);
+}

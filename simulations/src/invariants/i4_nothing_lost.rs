@@ -1,6 +1,7 @@
 use super::{Conflict, End, Invariant};
 use crate::event::Event;
 use crate::oracle::{Oracle, RolloutFacts};
+use starling_protocol::consumed::CONSUMED_STEPS_KEPT;
 use starling_protocol::{ModelName, RolloutId};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,7 +11,7 @@ pub(super) const NAME: &str = "I4 no acknowledged rollout is lost";
 
 /// I4: no acknowledged rollout is lost while fewer of its copies are gone than its client was promised. The
 /// promise is broken if the rollout is not durable on a holder that its client was told, or is durable on no disk
-/// before a committed step has consumed it, or its job has made all of its steps.
+/// before a committed step has consumed it, it is far too stale, or its job has made all of its steps.
 #[derive(Debug)]
 pub(super) struct NothingLost {
     /// Number of steps that the job of each model makes.
@@ -33,8 +34,9 @@ impl NothingLost {
     fn check(&self, id: RolloutId, facts: &RolloutFacts, oracle: &Oracle) -> Result<(), Conflict> {
         let safe = facts.acknowledged.is_none() || !facts.consumed_by.is_empty() || !facts.durable.is_empty();
         let is_left_over = || {
-            let job = facts.model.as_ref().and_then(|model| Some((model, *self.steps.get(model)?)));
-            facts.deleted && job.is_some_and(|(model, steps)| oracle.has_made(model, steps))
+            let Some(model) = facts.model.as_ref().filter(|_| facts.deleted) else { return false };
+            let stale_at = facts.oldest.map(|oldest| oldest.steps() + CONSUMED_STEPS_KEPT + 1);
+            self.steps.get(model).copied().into_iter().chain(stale_at).any(|steps| oracle.has_made(model, steps))
         };
         if safe || may_be_lost(facts) || is_left_over() {
             return Ok(());

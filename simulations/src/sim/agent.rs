@@ -288,6 +288,7 @@ impl Agent {
             oldest_version: Default::default(),
             can_move: false,
             priority: 0,
+            tie_break: 0,
             images: plan.images.clone(),
             is_buffered: !part.assignment.seed.is_multiple_of(3),
         };

@@ -21,6 +21,7 @@ pub use mirror::{Mirror, MirroredFiles};
 pub(crate) use swarm::Swarm;
 
 use crate::TransferError;
+use crate::deadlines::Deadlines;
 use crate::runtime::{Stopped, blocking};
 use crate::slow_peers::SlowPeers;
 use fetching::{Fetches, Fetching};
@@ -94,6 +95,7 @@ fn put(store: &SharedStore, bytes: &[u8]) -> Result<Manifest, StoreError> {
 pub struct Blobs {
     store: SharedStore,
     transport: SharedTransport,
+    deadlines: Arc<Deadlines>,
     uplink: Arc<Uplink>,
     fetches: Arc<Fetches>,
     registry: Arc<FileRegistry>,
@@ -115,6 +117,7 @@ impl Blobs {
         Self {
             store,
             transport,
+            deadlines: Arc::default(),
             uplink: Arc::default(),
             fetches: Arc::default(),
             registry: Arc::default(),
@@ -340,7 +343,7 @@ impl Blobs {
     }
 
     async fn ask(&self, peer: NodeId, call: &BlobCall, limit: Duration) -> Result<BlobReply, CallError> {
-        let body = self.transport.call(peer, Service::Blobs, encode(call).into(), limit).await?;
+        let body = self.deadlines.call(&*self.transport, peer, Service::Blobs, encode(call).into(), limit).await?;
         decode("blob reply", &body, CALL_LEN_BYTES_MAX).map_err(|e| CallError::Failed { peer, reason: e.to_string() })
     }
 }

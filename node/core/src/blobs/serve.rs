@@ -29,6 +29,7 @@ impl Blobs {
                 .await
                 .map_or_else(|e| BlobReply::Refused(e.to_string()), BlobReply::Offered),
             BlobCall::Hold { manifests, from: source, delta } => {
+                let _kept = self.keep(&manifests, delta.as_ref());
                 let mut delta = delta;
                 let holds: Vec<_> = manifests
                     .into_iter()

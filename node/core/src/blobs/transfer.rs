@@ -81,6 +81,10 @@ pub(super) async fn fetch_chunks(
         {
             asked.push(get(blobs, peer, chunk, transfer.limit()));
         }
+        if transfer.is_done() {
+            // Duplicate requests must not keep their permits during the last writes.
+            asked.clear();
+        }
         if writing.is_none() && !unwritten.is_empty() {
             let part: Vec<_> = unwritten.drain(..unwritten.len().min(CHUNKS_PER_WRITE)).collect();
             let (store, target) = (blobs.store.clone(), target.clone());
@@ -108,7 +112,7 @@ pub(super) async fn fetch_chunks(
                 writing = None;
                 done??;
             }
-            Some(a) = asked.next(), if !transfer.is_done() => {
+            Some(a) = asked.next() => {
                 if transfer.handle(a.peer, a.chunk, a.outcome) {
                     came(a.bytes.len());
                     unwritten.push((a.chunk, a.bytes));
@@ -155,7 +159,7 @@ pub(super) async fn get(blobs: &Blobs, peer: NodeId, chunk: Hash, limit: Duratio
     let call = encode(&BlobCall::Get(chunk)).into();
     let reply = tokio::select! {
         biased;
-        reply = blobs.transport.call(peer, Service::Blobs, call, limit) => reply,
+        reply = blobs.deadlines.call(&*blobs.transport, peer, Service::Blobs, call, limit) => reply,
         () = unreachable(blobs, peer) => return failed(Outcome::Failed, "there is no connection to it".into()),
     };
     let body = match reply {

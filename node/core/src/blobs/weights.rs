@@ -33,6 +33,8 @@ pub(super) enum Work {
 pub(super) struct FileRegistry {
     locks: Mutex<BTreeMap<Work, Weak<tokio::sync::Mutex<()>>>>,
     open: Mutex<BTreeMap<Hash, Weak<WeightFiles>>>,
+    /// See [`Blobs::keep`].
+    kept: Mutex<Vec<Weak<[Manifest]>>>,
     /// Merged weights, by the hash of the adapted ones.
     merged: Mutex<BTreeMap<Hash, Weak<WeightFiles>>>,
     /// The chunks of the files of the lists that were asked for last.
@@ -231,9 +233,21 @@ impl Blobs {
         }
     }
 
-    /// The manifests of the files that are open.
+    /// Keeps the collector from deleting `manifests` while the result lives. No log names them during their transfer,
+    /// however long that takes.
+    pub(crate) fn keep(&self, manifests: &[Manifest], delta: Option<&DeltaManifest>) -> Arc<[Manifest]> {
+        let manifests = manifests.iter().chain(delta.map(|delta| &delta.patch)).cloned().collect();
+        let mut kept = self.registry.kept.lock();
+        kept.retain(|other| other.strong_count() > 0);
+        kept.push(Arc::downgrade(&manifests));
+        manifests
+    }
+
+    /// The manifests of the files that are open or [kept](Blobs::keep).
     pub(crate) fn in_use(&self) -> Vec<Manifest> {
-        self.registry.open.lock().values().filter_map(Weak::upgrade).map(|open| open.manifest.clone()).collect()
+        let mut all = self.registry.kept.lock().iter().filter_map(Weak::upgrade).collect::<Vec<_>>().concat();
+        all.extend(self.registry.open.lock().values().filter_map(Weak::upgrade).map(|open| open.manifest.clone()));
+        all
     }
 
     /// The chunks of the files of `manifest`, if it describes files and their list is here.

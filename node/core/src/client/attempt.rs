@@ -2,6 +2,7 @@
 
 use super::progress::ProgressLimit;
 use super::server_stats::{OpenStream, ServerStats};
+use crate::task::Task;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::BoxFuture;
@@ -116,10 +117,10 @@ impl Attempt {
     /// the stream ends for the server when it is dropped. `None` when the stream is not open.
     pub(super) fn stop(&mut self, keep: u32) -> Option<SendingStop> {
         let mut send = self.send.take()?;
-        Some(Box::pin(async move {
+        Some(Box::pin(Task::spawn(async move {
             let sent = send.send(encode(&GenerateControl::Stop { keep }).into()).await;
             (send, sent)
-        }))
+        })))
     }
 }
 
@@ -136,12 +137,13 @@ fn events(transport: SharedTransport, server: NodeId, first: Bytes) -> BoxStream
     let next = move |stage| async move {
         match stage {
             Stage::Dial(transport, first) => {
-                let opened = async {
+                // The request waits in the queue of the uplink, and an agent may stop reading its completion meanwhile.
+                let opened = async move {
                     let mut stream = transport.open_generate(server, OPEN_LIMIT).await?;
                     stream.send.send(first).await?;
                     Ok::<_, CallError>(stream)
                 };
-                Some(match opened.await {
+                Some(match Task::spawn(opened).await {
                     Ok(stream) => (AttemptEvent::Opened(stream.send), Stage::Read(stream.recv)),
                     Err(e) => (AttemptEvent::Lost(e.to_string()), Stage::Over),
                 })

@@ -47,7 +47,7 @@ impl Client {
             ScoringReply::ImageTokens(tokens) if !tokens.is_empty() => Some(Arc::<[u32]>::from(tokens)),
             _ => None,
         };
-        let _place = inner.scorers.0.acquire().await;
+        let _place = inner.scorers.places.acquire().await;
         let call = ScoringCall::ExpandImage { model: model.clone(), image: image.id() };
         let tokens = inner.ask_any_server(model, &call, read).await.map_err(|error| match error {
             GenerationError::Refused(reason) => GenerationError::Image(reason),

@@ -5,6 +5,7 @@
 use super::generation::GenerationError;
 use super::images::VISION_ENGINE;
 use super::{Client, Inner};
+use crate::deadlines::Deadlines;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply, Service};
 use starling_protocol::{ModelName, NodeId};
@@ -21,14 +22,18 @@ const AT_ONCE: usize = 32;
 const PER_TOKEN: Duration = Duration::from_millis(100);
 /// Pause before a server that failed is asked again.
 const RETRY: Duration = Duration::from_millis(250);
+const RETRY_MAX: Duration = Duration::from_secs(2);
 
-/// Places for this node's calls.
+/// The limits of this node's calls.
 #[derive(Debug)]
-pub(super) struct Scorers(pub(super) Semaphore);
+pub(super) struct Scorers {
+    pub(super) places: Semaphore,
+    deadlines: Deadlines,
+}
 
 impl Default for Scorers {
     fn default() -> Self {
-        Self(Semaphore::new(AT_ONCE))
+        Self { places: Semaphore::new(AT_ONCE), deadlines: Deadlines::default() }
     }
 }
 
@@ -36,6 +41,8 @@ impl Default for Scorers {
 enum Miss {
     /// The server failed, and why; it may answer later.
     Failed(String),
+    /// The server's queue is full, in its words.
+    Full(String),
     /// The server's release has no scores.
     TooOld,
     /// The call is wrong, and why.
@@ -59,7 +66,7 @@ impl Client {
             return Err(GenerationError::Refused(reason));
         }
         // The semaphore is never closed, so this cannot fail.
-        let _place = inner.scorers.0.acquire().await;
+        let _place = inner.scorers.places.acquire().await;
         let mut all = inner.score_from(model, tokens, 0, top).await?;
         while all.logprobs.len() < tokens.len() {
             let more = inner.score_from(model, tokens, all.logprobs.len(), top).await?;
@@ -103,6 +110,7 @@ impl Inner {
     ) -> Result<T, GenerationError> {
         let (begun, has_image) = (Instant::now(), matches!(call, ScoringCall::ExpandImage { .. }));
         let (mut failures, mut too_old) = (BTreeMap::new(), BTreeSet::new());
+        let mut wait_max = self.config.server_wait;
         let mut why = match has_image {
             true => format!("no live server of model {model} takes images: {VISION_ENGINE}"),
             false => format!("no live server has model {model} loaded"),
@@ -119,7 +127,8 @@ impl Inner {
                 return Err(GenerationError::Refused(why));
             }
             if server.is_none_or(|s| failures.contains_key(&s)) {
-                sleep(RETRY).await;
+                // Each call carries all its tokens, so a long wait asks less often.
+                sleep((begun.elapsed() / 16).clamp(RETRY, RETRY_MAX)).await;
             }
             if let Some(server) = server {
                 let wrong = || Miss::Failed(format!("{} sent scores that cannot be right", server.short()));
@@ -127,6 +136,12 @@ impl Inner {
                     Ok(scores) => return Ok(scores),
                     Err(Miss::Refused(reason)) => return Err(GenerationError::Refused(reason)),
                     Err(Miss::TooOld) => drop(too_old.insert(server)),
+                    Err(Miss::Full(reason)) => {
+                        // The server is there, and is waited for as long as a completion waits in a queue.
+                        wait_max = begun.elapsed().min(self.config.progress_hedge) + self.config.server_wait;
+                        *failures.entry(server).or_default() += 1;
+                        why = reason;
+                    }
                     Err(Miss::Failed(reason)) => {
                         tracing::info!(%model, server = %server.short(), %reason, "a server gave no scores");
                         *failures.entry(server).or_default() += 1;
@@ -135,7 +150,7 @@ impl Inner {
                 }
             }
             let waited = begun.elapsed();
-            if waited >= self.config.server_wait {
+            if waited >= wait_max {
                 return Err(GenerationError::NoServer { model: model.clone(), waited, why });
             }
         }
@@ -154,13 +169,21 @@ impl Inner {
                 self.config.progress_hedge
             }
         };
-        let body = match self.core.transport().call(server, Service::Scoring, encode(call).into(), limit).await {
+        let body = match self
+            .scorers
+            .deadlines
+            .call(&**self.core.transport(), server, Service::Scoring, encode(call).into(), limit)
+            .await
+        {
             Ok(body) => body,
             Err(CallError::Unknown { .. }) => return Err(Miss::TooOld),
             Err(e) => return Err(Miss::Failed(e.to_string())),
         };
         match decode("scores", &body, CALL_LEN_BYTES_MAX).map_err(|e| Miss::Failed(e.to_string()))? {
-            ScoringReply::Refused { retryable: false, reason } => Err(Miss::Refused(reason)),
+            ScoringReply::Refused { retryable: false, reason, .. } => Err(Miss::Refused(reason)),
+            ScoringReply::Refused { is_full: true, reason, .. } => {
+                Err(Miss::Full(format!("{}: {reason}", server.short())))
+            }
             ScoringReply::Refused { reason, .. } => Err(Miss::Failed(format!("{}: {reason}", server.short()))),
             reply => Ok(reply),
         }

@@ -8,11 +8,11 @@ use std::sync::atomic::Ordering;
 use starling_protocol::control::ModelState;
 use starling_protocol::record::{Fitness, Intake, NodeRecord, Role};
 use starling_protocol::{ModelName, NodeId};
-use tokio::time::timeout;
+use tokio::time::{sleep, timeout};
 
 use super::group::Group;
 use super::groups::Groups;
-use super::succession::{Heir, clearly_better, heir};
+use super::succession::{Heir, Occasion, clearly_better, heir};
 
 /// The fitness of a node's device for a model, as its record says.
 fn fitness_of(record: &NodeRecord, model: &ModelName) -> Fitness {
@@ -124,8 +124,8 @@ impl Groups {
         too_small(node) && voters.any(|n| n != node && !too_small(n) && self.is_able_server(n, group))
     }
 
-    /// Voters that could be asked to lead now: their logs are complete.
-    fn heirs(&self, group: &Group) -> Vec<Heir> {
+    /// Voters that could be asked to lead now: their logs are complete, but for `lag` entries.
+    fn heirs(&self, group: &Group, lag: u64) -> Vec<Heir> {
         let m = group.metrics();
         let now = self.started.elapsed();
         let steady = group.sightings.lock().steady(now, self.config.transfer_after);
@@ -133,8 +133,9 @@ impl Groups {
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
         let newest = m.replication.iter().flatten().filter(|(n, _)| **n != self.node && voters.contains(*n));
         let newest: Vec<_> = newest.filter(|(n, _)| self.may_lead(**n, group)).collect();
-        let last = newest.iter().map(|(_, matched)| **matched).max();
-        let complete = newest.into_iter().filter(|(_, matched)| Some(**matched) == last).map(|(n, _)| *n);
+        let logs = newest.into_iter().map(|(n, matched)| (*n, matched.as_ref().map_or(0, |id| id.index + 1)));
+        let last = logs.clone().map(|(_, len)| len).max().unwrap_or_default();
+        let complete = logs.filter(|(_, len)| len + lag >= last).map(|(n, _)| n);
         let reigns = group.reigns.lock();
         let heir = |node| Heir {
             node,
@@ -159,19 +160,38 @@ impl Groups {
         nodes.iter().filter(|n| **n != self.node).filter(better).copied().collect()
     }
 
-    /// At a boundary between two steps of `model`: gives leadership to another voter if it should have it, and waits
-    /// until this node has let go. A clearly better device is asked only `after_step`, so that every reign has at least
-    /// one.
-    ///
-    /// Returns whom it asked. Such a node usually leads soon; if it does not, whoever is elected does.
-    pub async fn hand_on(&self, model: &ModelName, after_step: bool) -> Option<NodeId> {
+    /// The voter to which this node should give the leadership of `model` now, if there is one.
+    pub(crate) fn successor(&self, model: &ModelName, occasion: Occasion<'_>) -> Option<NodeId> {
+        self.successor_within(0, model, occasion)
+    }
+
+    /// Gives a better voter a moment to confirm the entry that has just been committed. A distant one is never the first
+    /// to do so, and would never be the successor.
+    pub(crate) async fn await_successor(&self, model: &ModelName, occasion: Occasion<'_>) {
+        let confirmed = async {
+            while self.successor_within(1, model, occasion).is_some() && self.successor(model, occasion).is_none() {
+                sleep(self.config.heartbeat / 20).await;
+            }
+        };
+        let _too_late = timeout(self.config.heartbeat, confirmed).await;
+    }
+
+    fn successor_within(&self, lag: u64, model: &ModelName, occasion: Occasion<'_>) -> Option<NodeId> {
         let group = self.group(model)?;
         let leaves = self.gives_up_lead(&group);
-        if !group.leadership.get().is_self || !(leaves || after_step) {
+        if !group.leadership.get().is_self || !leaves && matches!(occasion, Occasion::Idle) {
             return None;
         }
-        let own = self.fitness(model).tokens_per_s();
-        let to = heir(own, leaves, &self.heirs(&group))?;
+        heir(self.node, self.fitness(model).tokens_per_s(), leaves, occasion, &self.heirs(&group, lag))
+    }
+
+    /// At a boundary between two steps of `model`: gives leadership to a [successor](Self::successor), and waits until
+    /// this node has let go.
+    ///
+    /// Returns whom it asked. Such a node usually leads soon; if it does not, whoever is elected does.
+    pub(crate) async fn hand_on(&self, model: &ModelName, to: NodeId) -> Option<NodeId> {
+        let group = self.group(model)?;
+        let (leaves, own) = (self.gives_up_lead(&group), self.fitness(model).tokens_per_s());
         let speed = self.fitness_at(to, model).tokens_per_s();
         tracing::info!(%model, to = %to.short(), leaves, ?own, ?speed, "this node asks another to lead");
         group.raft.trigger().transfer_leader(to).await.ok()?;

@@ -41,6 +41,7 @@ pub use disk::{stored_member_count, stored_states};
 pub use errors::{CreateError, GroupError, JoinError, MemberError, ProposeError, ReadError, ReopenError};
 pub use groups::Groups;
 pub use messages::RaftFrame;
+pub(crate) use succession::{Occasion, StepCosts};
 pub use type_config::{LogPayload, Seat, TypeConfig};
 pub use upgrade::{UPGRADE_ROWS, upgrade};
 pub use view::LeaderView;

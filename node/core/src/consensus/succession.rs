@@ -1,9 +1,10 @@
-//! The choice of the next leader: a node with a clearly better device, or any fit one when the leader leaves.
+//! The choice of the next leader: a node whose steps would be clearly shorter, or any fit one when the leader leaves or
+//! cannot commit.
 //!
 //! Sans-IO: [`Reigns`] remembers who led and how long that lasted, [`heir`] decides. Every member keeps its own
 //! [`Reigns`], so that a new leader knows which nodes not to ask.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use starling_protocol::{NodeId, PolicyVersion};
@@ -19,6 +20,74 @@ const SHORT_REIGN_STEPS: u64 = 3;
 const BARRED_MIN: Duration = Duration::from_secs(60);
 /// The time doubles with each short reign in a row, up to this limit.
 const BARRED_MAX: Duration = Duration::from_secs(3600);
+
+/// Times of publishing that differ by less count as equal, since a busy disk makes such differences.
+const PUBLISHING_NOISE_S: f64 = 2.0;
+/// A voter whose uplink is unknown is tried if the leader publishes for this long, and for most of its steps' time.
+const TRIAL_PUBLISHING_S: f64 = 10.0;
+const TRIAL_GAIN: f64 = 4.0;
+/// A leader is judged by the best of its last three steps, once it has made two.
+const STEPS_JUDGED: std::ops::RangeInclusive<usize> = 2..=3;
+/// A former leader's times are forgotten after so many steps, since its link may have changed.
+const COSTS_KEPT_STEPS: u64 = 1000;
+
+/// Why a leader looks for a successor.
+#[derive(Clone, Copy, Debug)]
+pub(crate) enum Occasion<'a> {
+    /// No step is running. Only a leader that leaves or pauses hands over.
+    Idle,
+    /// It has just committed a step, so that every reign has at least one.
+    Committed(&'a StepCosts),
+    /// Its attempts to commit keep failing.
+    Stuck,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct StepCost {
+    step: u64,
+    training: Duration,
+    publishing: Duration,
+}
+
+/// The last steps of each leader of a job, the newest first.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StepCosts(BTreeMap<NodeId, VecDeque<StepCost>>);
+
+impl StepCosts {
+    /// Notes a step whose new weights went to a second node, unless it is known.
+    pub(crate) fn note(&mut self, leader: NodeId, step: u64, training: Duration, publishing: Duration) {
+        let steps = self.0.entry(leader).or_default();
+        if steps.front().is_none_or(|newest| newest.step < step) {
+            steps.push_front(StepCost { step, training, publishing });
+            steps.truncate(*STEPS_JUDGED.end());
+        }
+        self.0.retain(|_, steps| steps[0].step + COSTS_KEPT_STEPS > step);
+    }
+
+    /// The time in which `leader` usually stores new weights and has a second node hold them.
+    pub(crate) fn publishing(&self, leader: NodeId) -> Option<Duration> {
+        let steps = self.0.get(&leader).filter(|steps| STEPS_JUDGED.contains(&steps.len()))?;
+        steps.iter().map(|step| step.publishing).min()
+    }
+
+    /// Whether whole steps would be clearly shorter under `heir` than under `leader`, whose device has the speed `own`.
+    fn favour(&self, heir: &Heir, leader: NodeId, own: Option<u32>) -> bool {
+        let has_better_device = clearly_better(heir.speed, own);
+        let (Some(own), Some(speed)) = (own, heir.speed) else { return false };
+        let its_publishing_s = self.publishing(heir.node).map(|time| time.as_secs_f64());
+        let Some(publishing_s) = self.publishing(leader).map(|time| time.as_secs_f64()) else {
+            return has_better_device && its_publishing_s.is_none_or(|seconds| seconds < PUBLISHING_NOISE_S);
+        };
+        let training_s = self.0[&leader].iter().map(|step| step.training).max().unwrap_or_default().as_secs_f64();
+        let its_training_s = training_s * f64::from(own) / f64::from(speed);
+        let gain = |its_publishing_s: f64| (training_s + publishing_s) / (its_training_s + its_publishing_s);
+        match its_publishing_s {
+            None => has_better_device || publishing_s >= TRIAL_PUBLISHING_S && gain(0.0) >= TRIAL_GAIN,
+            Some(seconds) if (seconds - publishing_s).abs() < PUBLISHING_NOISE_S => has_better_device,
+            Some(seconds) => gain(seconds) >= CLEARLY_BETTER,
+        }
+    }
+}
 
 /// Past leaders, as one member saw them.
 #[derive(Clone, Debug, Default)]
@@ -74,13 +143,23 @@ pub(super) fn clearly_better(speed: Option<u32>, leader: Option<u32>) -> bool {
     speed.zip(leader).is_some_and(|(speed, leader)| f64::from(speed) >= CLEARLY_BETTER * f64::from(leader))
 }
 
-/// The voter that a leader with a device of `own` speed should ask to lead; `leaves` when the leader must not go on for
-/// long.
+/// The voter that `leader`, with a device of `own` speed, should ask to lead; `leaves` when it must not go on for long.
 ///
-/// A leader that leaves takes the best voter there is. One that stays asks only a steady voter that is clearly better
-/// and did not lose the leadership a short while ago.
-pub(super) fn heir(own: Option<u32>, leaves: bool, heirs: &[Heir]) -> Option<NodeId> {
-    let wanted = |h: &&Heir| leaves || h.steady && !h.barred && clearly_better(h.speed, own);
+/// A leader that leaves takes the best voter there is. One that stays asks only a steady voter that did not lose the
+/// leadership a short while ago.
+pub(super) fn heir(
+    leader: NodeId,
+    own: Option<u32>,
+    leaves: bool,
+    occasion: Occasion<'_>,
+    heirs: &[Heir],
+) -> Option<NodeId> {
+    let is_better = |h: &Heir| match occasion {
+        Occasion::Idle => false,
+        Occasion::Committed(costs) => costs.favour(h, leader, own),
+        Occasion::Stuck => true,
+    };
+    let wanted = |h: &&Heir| leaves || h.steady && !h.barred && is_better(h);
     let worth = |h: &&Heir| (h.steady, !h.barred, h.speed, std::cmp::Reverse(h.node));
     heirs.iter().filter(wanted).max_by_key(worth).map(|h| h.node)
 }
@@ -97,6 +176,25 @@ mod tests {
     }
     fn seconds(s: u64) -> Duration {
         Duration::from_secs(s)
+    }
+    fn heir(own: Option<u32>, leaves: bool, heirs: &[Heir]) -> Option<NodeId> {
+        super::heir(n(1), own, leaves, Occasion::Committed(&StepCosts::default()), heirs)
+    }
+
+    #[test]
+    fn leadership_follows_whole_steps_and_not_the_device_alone() {
+        let moves = |own_publishing_s, speed, its_publishing_s: Option<u64>| {
+            let mut costs = StepCosts::default();
+            for step in 1..=2 {
+                costs.note(n(1), step + 2, seconds(20), seconds(own_publishing_s));
+                its_publishing_s.into_iter().for_each(|s| costs.note(n(2), step, seconds(1), seconds(s)));
+            }
+            costs.favour(&of(2, speed), n(1), Some(100))
+        };
+        assert!(moves(5, 200, None) && moves(5, 200, Some(6)));
+        assert!(!moves(5, 200, Some(70)), "its uplink costs more than its device gains");
+        assert!(moves(70, 50, Some(5)) && !moves(70, 100, Some(60)));
+        assert!(moves(70, 100, None) && !moves(30, 100, None), "an unknown uplink is tried only for a large gain");
     }
 
     #[test]

@@ -67,6 +67,7 @@ impl Hosting {
         let mut turn = TurnSoFar::new(&req, hosted.engine.numeric_class());
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
         let (delays, mut delayed) = mpsc::channel(1);
+        let priority = req.queue_priority();
         let sampling = SamplingParams {
             temperature: req.temperature,
             top_p: req.top_p,
@@ -79,7 +80,7 @@ impl Hosting {
             max_tokens: req.max_tokens,
             stop_token_ids: req.stop_token_ids,
             top_logprobs: req.top_logprobs.min(TOP_LOGPROBS_MAX),
-            priority: req.priority,
+            priority,
             recomputes_after_swap: services.models.get(&req.model).is_some_and(|announced| announced.checks_strangers)
                 && services.groups.level_for(&req.model, services.node()) < Level::Invited,
         };
@@ -203,16 +204,28 @@ async fn reporting<T>(
     req: &Generate,
     (send, recv): (&mut dyn FrameSend, &mut dyn FrameRecv),
 ) -> Option<T> {
-    let mut work = pin!(work);
-    loop {
-        tokio::select! {
-            biased;
-            _gone = recv.recv() => return None,
-            done = &mut work => return Some(done),
-            () = sleep(PROGRESS_AFTER), if req.wants_progress => {
-                send.send(encode(&GenerateFrame::Progress(delay)).into()).await.ok()?;
+    let sending = tokio::sync::Mutex::new(());
+    // A caller that does not read blocks the reports, and `work` may hold permits that others wait for.
+    let report = async {
+        loop {
+            sleep(PROGRESS_AFTER).await;
+            let _sending = sending.lock().await;
+            if send.send(encode(&GenerateFrame::Progress(delay)).into()).await.is_err() {
+                return;
             }
         }
+    };
+    let work = async {
+        let done = work.await;
+        // A frame must not be cut short.
+        drop(sending.lock().await);
+        done
+    };
+    tokio::select! {
+        biased;
+        _gone = recv.recv() => None,
+        done = work => Some(done),
+        () = report, if req.wants_progress => None,
     }
 }
 

@@ -23,7 +23,7 @@ impl ScoreSink for Sink {
 }
 
 fn refused(retryable: bool, reason: impl ToString) -> ScoringReply {
-    ScoringReply::Refused { retryable, reason: reason.to_string() }
+    ScoringReply::Refused { retryable, reason: reason.to_string(), is_full: false }
 }
 
 impl Hosting {
@@ -82,10 +82,11 @@ impl Hosting {
         }
         let hosted = self.get(model).ok_or_else(|| refused(true, self.not_served(model)))?;
         let (done, scores) = oneshot::channel();
-        hosted
-            .engine
-            .score(ScoreRequest { tokens, top }, Box::new(Sink(done)))
-            .map_err(|e| refused(e.is_retryable(), e))?;
+        hosted.engine.score(ScoreRequest { tokens, top }, Box::new(Sink(done))).map_err(|e| ScoringReply::Refused {
+            retryable: e.is_retryable(),
+            reason: e.to_string(),
+            is_full: matches!(e, EngineError::Busy { .. }),
+        })?;
         let scores = scores.await.map_err(|_dropped| refused(true, "the engine stopped"))?;
         let scores = scores.map_err(|e| {
             self.replace_failed();

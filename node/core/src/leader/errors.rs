@@ -54,9 +54,10 @@ pub(super) enum TermError {
 
     #[error("nothing to place")]
     NothingToPlace,
-    /// The collector deleted chunks that no state names yet.
-    #[error("it waited too long for a second holder: {0}")]
-    Collected(BlobError),
+    #[error("they are no longer whole on this node: {0}")]
+    Damaged(BlobError),
+    #[error("no other node takes the new weights, and another server can lead")]
+    Unplaced,
     /// A step's weights found no second holder.
     #[error("the step is lost with its weights: {0}")]
     StepLost(Box<Self>),

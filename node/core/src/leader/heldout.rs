@@ -4,29 +4,28 @@
 use super::Leader;
 use super::source::{BatchSource, PendingMean};
 use super::token_scores::TokenMean;
+use crate::task::Task;
 use crate::task_sets::TaskReadError;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use parking_lot::Mutex;
 use starling_protocol::control::EvaluationCompleted;
 use std::collections::BTreeMap;
 
 /// The running evaluation's means over tokens. A new leader gets its episodes again, and so computes them anew.
 #[derive(Default)]
 pub(super) struct HeldOutMeans {
-    /// Never locked: the lock makes the run of a job one that threads may share.
-    pending: Mutex<FuturesUnordered<PendingMean>>,
+    pending: FuturesUnordered<Task<Result<(String, TokenMean), TaskReadError>>>,
     of_sets: BTreeMap<String, TokenMean>,
 }
 
 impl HeldOutMeans {
     pub(super) fn add(&mut self, mean: Option<PendingMean>) {
-        self.pending.get_mut().extend(mean);
+        self.pending.extend(mean.map(Task::spawn));
     }
 
     /// Waits for the next answer, for ever while nothing is asked.
     pub(super) async fn advance(&mut self) -> Result<(), TaskReadError> {
-        let Some(part) = self.pending.get_mut().next().await else { return std::future::pending().await };
+        let Some(part) = self.pending.next().await else { return std::future::pending().await };
         let (set, mean) = part?;
         let sum = self.of_sets.entry(set).or_default();
         *sum = sum.with(mean);
@@ -34,7 +33,7 @@ impl HeldOutMeans {
     }
 
     pub(super) fn is_waiting(&self) -> bool {
-        !self.pending.lock().is_empty()
+        !self.pending.is_empty()
     }
 
     /// An evaluation whose episodes are all there, with the means added; `None` until these are known.

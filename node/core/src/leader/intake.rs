@@ -2,12 +2,11 @@
 //! waits for other nodes, one of which may be silent for seconds; the leader's loop goes on meanwhile.
 
 use crate::rollouts::Rollouts;
-use futures::future::BoxFuture;
+use crate::task::Task;
+use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
-use parking_lot::Mutex;
 use starling_protocol::rollout::VerifiedRollout;
-use starling_protocol::wire::RolloutAnnouncement;
+use starling_protocol::wire::{RolloutAnnouncement, UsableRollouts};
 use starling_protocol::{JobId, ModelName, NodeId, RolloutId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -24,14 +23,13 @@ pub(super) enum Came {
 }
 
 /// A request under way, with the rollouts that it asks for.
-type PendingFetch = BoxFuture<'static, (Vec<RolloutId>, Came)>;
+type PendingFetch = Task<(Vec<RolloutId>, Came)>;
 
 /// Requests for lists and rollouts, under way and waiting.
 pub(super) struct Intake {
     rollouts: Arc<Rollouts>,
     model: ModelName,
-    /// Never locked: the lock makes the run of a job one that threads may share.
-    under_way: Mutex<FuturesUnordered<PendingFetch>>,
+    under_way: FuturesUnordered<PendingFetch>,
     lists: bool,
     waiting: VecDeque<RolloutAnnouncement>,
     fetched: BTreeSet<RolloutId>,
@@ -48,16 +46,16 @@ impl Intake {
         self.waiting.is_empty()
     }
 
-    /// Asks the holders for their rollouts of `job`, unless that is asked already; ends once at most `unheard_max` of
+    /// Asks the holders for the `usable` rollouts of `job`, unless that is asked already; ends once at most `unheard_max` of
     /// them have not answered.
-    pub(super) fn list(&mut self, job: JobId, unheard_max: usize) {
+    pub(super) fn list(&mut self, job: JobId, usable: UsableRollouts, unheard_max: usize) {
         if std::mem::replace(&mut self.lists, true) {
             return;
         }
         let (rollouts, model) = (self.rollouts.clone(), self.model.clone());
         let listed =
-            async move { (Vec::new(), Came::Listed(rollouts.list_unconsumed(&model, job, unheard_max).await)) };
-        self.under_way().push(listed.boxed());
+            async move { (Vec::new(), Came::Listed(rollouts.list_unconsumed(&model, job, usable, unheard_max).await)) };
+        self.under_way.push(Task::spawn(listed));
     }
 
     /// Fetches these rollouts as soon as there is room. Those with the same holders are fetched together: no silent
@@ -78,22 +76,18 @@ impl Intake {
                 let came = rollouts.fetch(&wanted).await;
                 (wanted.into_iter().map(|w| w.id).collect(), Came::Fetched(came))
             };
-            self.under_way().push(fetched.boxed());
+            self.under_way.push(Task::spawn(fetched));
         }
     }
 
     /// The next answer; waits for ever while nothing is asked.
     pub(super) async fn next(&mut self) -> Came {
-        let Some((asked, came)) = self.under_way().next().await else { return std::future::pending().await };
+        let Some((asked, came)) = self.under_way.next().await else { return std::future::pending().await };
         for id in &asked {
             self.fetched.remove(id);
         }
         self.lists &= !matches!(came, Came::Listed(_));
         self.fetch([]);
         came
-    }
-
-    fn under_way(&mut self) -> &mut FuturesUnordered<BoxFuture<'static, (Vec<RolloutId>, Came)>> {
-        self.under_way.get_mut()
     }
 }

@@ -2,11 +2,10 @@
 
 use super::tasks::span_of;
 use super::{BEAT, Leader};
+use crate::task::Task;
 use async_trait::async_trait;
-use futures::future::BoxFuture;
+use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use futures::{FutureExt, StreamExt};
-use parking_lot::Mutex;
 use starling_protocol::job::JobSpec;
 use starling_protocol::judge::Scores;
 use starling_protocol::ledger::{JudgedPlace, Ledger, Unjudged};
@@ -47,8 +46,7 @@ type Heard = (Unjudged, u32, Result<Vec<Scores>, JudgeFailure>);
 /// Questions to judges that are under way in one run of a job.
 #[derive(Default)]
 pub(super) struct PendingScores {
-    /// Never locked: the lock makes the run of a job one that threads may share.
-    asked: Mutex<FuturesUnordered<BoxFuture<'static, Heard>>>,
+    asked: FuturesUnordered<Task<Heard>>,
     /// Number of questions in `asked`.
     open: usize,
     /// The failure of the last question, if it failed.
@@ -83,20 +81,16 @@ impl PendingScores {
             let message = scores.await;
             (unjudged, failures, message)
         };
-        self.asked().push(asked.boxed());
+        self.asked.push(Task::spawn(asked));
         self.open += 1;
     }
 
     /// The next answer; waits for ever while nothing is asked.
     pub(super) async fn heard(&mut self) -> Heard {
-        match self.asked().next().await {
+        match self.asked.next().await {
             Some(heard) => heard,
             None => std::future::pending().await,
         }
-    }
-
-    fn asked(&mut self) -> &mut FuturesUnordered<BoxFuture<'static, Heard>> {
-        self.asked.get_mut()
     }
 
     pub(super) fn on_heard(&mut self, leader: &Leader, job: &Arc<JobSpec>, (unjudged, failures, message): Heard) {

@@ -16,6 +16,7 @@ mod agents;
 mod batch;
 mod claims;
 mod errors;
+mod handover;
 mod heldout;
 mod images;
 mod intake;
@@ -54,18 +55,18 @@ use starling_protocol::shared_step::StepShares;
 use starling_protocol::status::{Activity, Blocker, LedgerStatus};
 use starling_protocol::volunteers::{ExcludedCalls, Fault, Pool};
 use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
-use starling_protocol::{ModelName, NodeId, Term, Timestamp};
+use starling_protocol::{JobId, ModelName, NodeId, Term, Timestamp};
 use tokio::sync::{Notify, RwLock, mpsc};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::client::WeakClient;
+use crate::consensus::StepCosts;
 use crate::hosting::Hosting;
 use crate::runtime::spawn;
 use crate::services::Services;
 use crate::task_sets::TaskReader;
 use claims::Claim;
-use errors::TermError;
 
 /// Announcements waiting for the leader: 115 bytes each, two steps of 2,000 episodes.
 const INTAKE_QUEUE: usize = 4096;
@@ -138,6 +139,8 @@ pub struct Leader {
     announced: Mutex<Instant>,
     /// The copy of the optimizer's state that is on its way.
     copying: optimizer_state::Copying,
+    /// What the steps of the running job have cost its leaders.
+    costs: Mutex<(JobId, StepCosts)>,
     /// Whether the last batch that was trained here was left out, since its step failed twice.
     skipped: AtomicBool,
     /// Whether the running job waits for a judge that gives no scores.
@@ -152,7 +155,7 @@ pub struct Leader {
 
 starling_send_sync::checked_send_sync!(
     Leader: model, context, open, intake, activity, progress, tasks, trainer, opened, claimed, announced, copying,
-    skipped, awaits_judge, pool, excluded_calls, contributing
+    costs, skipped, awaits_judge, pool, excluded_calls, contributing
 );
 
 impl std::fmt::Debug for Leader {
@@ -180,6 +183,7 @@ impl Leader {
             claimed: Mutex::new(Instant::now()),
             announced: Mutex::new(Instant::now()),
             copying: optimizer_state::Copying::default(),
+            costs: Mutex::default(),
             skipped: AtomicBool::new(false),
             awaits_judge: AtomicBool::new(false),
             pool: Mutex::default(),
@@ -389,17 +393,6 @@ impl Leader {
                 LeaderReply::Done
             }
         })
-    }
-
-    /// Gives leadership, between two steps, to a node that should have it; see [`crate::consensus::Groups::hand_on`].
-    ///
-    /// # Errors
-    /// When another node was asked to lead: this term is over then.
-    async fn hand_on(&self, after_step: bool) -> Result<(), TermError> {
-        match self.context.services.groups.hand_on(&self.model, after_step).await {
-            None => Ok(()),
-            Some(to) => Err(TermError::HandedOn { to }),
-        }
     }
 
     /// The reason why callers can bring no tasks now.

@@ -3,15 +3,16 @@
 //!
 //! One copy is on its way at a time, and the next is made of the first step after it that is due. So the newest whole
 //! copy is behind by the steps between two copies and by those that were made meanwhile, [`BEHIND_MAX`] at most.
-//! A paced job never waits, and makes copies as often as their cost allows.
+//! A paced job never waits, and makes copies as often as their cost allows. A planned handover makes a last copy.
 
 use super::Leader;
 use super::errors::TermError;
-use super::placing::place_on_second;
+use super::loading::LoadedTrainer;
+use super::placing::{Placement, place_on_second};
 use crate::TransferError;
-use crate::runtime::spawn;
+use crate::task::Task;
 use parking_lot::Mutex;
-use starling_compute::ComputeError;
+use starling_compute::{ComputeError, Saved};
 use starling_protocol::control::{Applied, ControlEntry, ModelState};
 use starling_protocol::manifest::Layout;
 use starling_protocol::words::count;
@@ -21,7 +22,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 /// Most steps that are made while a copy is on its way; the next one waits for its end. AdamW's second moments
 /// remember a hundred steps and more, so a leader that starts with moments of so many steps ago soon has its own.
@@ -34,10 +35,16 @@ const PAUSE_PER_COPY: u32 = 20;
 /// A state is so many times as long as the bf16 weights or adapters of its step: f32 values and two moments.
 const STATE_PER_WEIGHTS: u32 = 6;
 
+/// The longest time for which a handover waits for the last copy. Nothing trains meanwhile.
+const LAST_COPY_LIMIT: Duration = Duration::from_secs(120);
+
 /// The state of a leader's copies.
 #[derive(Debug, Default)]
 pub(super) struct Copying {
     is_on: AtomicBool,
+    task: Mutex<Option<Task<()>>>,
+    /// Locked during the last copy of a term.
+    pub(super) last: tokio::sync::Mutex<()>,
     /// The time before which a paced job makes no copy.
     not_before: Mutex<Option<(JobId, Instant)>>,
 }
@@ -114,12 +121,12 @@ impl Leader {
     ) {
         self.copying.is_on.store(true, Ordering::Relaxed);
         let on_its_way = OnItsWay(self.clone(), Instant::now());
-        drop(spawn(async move {
+        *self.copying.task.lock() = Some(Task::spawn(async move {
             let leader = &on_its_way.0;
             let copied = tokio::select! {
                 biased;
                 () = leader.context.shutdown.cancelled() => return,
-                copied = copy(leader, (term, version), written, layout) => copied,
+                copied = async { copy(leader, (term, version), until_written(written).await?, layout, None).await } => copied,
             };
             if let Err(why) = copied {
                 tracing::warn!(model = %leader.model, %version, %why, "the optimizer's state was not kept");
@@ -130,23 +137,58 @@ impl Leader {
             leader.progress.notify_one();
         }));
     }
+
+    /// Ends the `trainer`, which stands at the committed version, and copies its state for the `next` leader.
+    pub(super) async fn copy_last_state(&self, term: Term, state: &ModelState, trainer: LoadedTrainer, next: NodeId) {
+        let _last = self.copying.last.lock().await;
+        let (model, version) = (&self.model, state.version);
+        if self.usual_publishing().is_some_and(|usual| usual * STATE_PER_WEIGHTS > LAST_COPY_LIMIT) {
+            return tracing::warn!(%model, %version, "the optimizer's state would take too long to hand over");
+        }
+        self.doing("copying the optimizer's state for the next leader");
+        // An earlier copy would only compete for the uplink.
+        drop(self.copying.task.lock().take());
+        let copied = async move {
+            let written =
+                until_written(trainer.trainer.save(Saved::OptimizerState, self.context.services.blobs.writer()))
+                    .await?;
+            drop(trainer);
+            copy(self, (term, version), written, state.layout, Some(next)).await
+        };
+        match timeout(LAST_COPY_LIMIT, copied).await {
+            Ok(Ok(())) => {}
+            Ok(Err(why)) => tracing::warn!(%model, %version, %why, "the optimizer's state was not kept"),
+            Err(_late) => tracing::warn!(%model, %version, "the optimizer's state took too long to hand over"),
+        }
+    }
+}
+
+async fn until_written(written: Written) -> Result<FilesWriter, TermError> {
+    written.await.map_err(|_gone| TermError::TrainerEnded)?.map_err(TermError::TrainerFails)
 }
 
 async fn copy(
     leader: &Leader,
     (term, version): (Term, PolicyVersion),
-    written: Written,
+    written: FilesWriter,
     layout: Layout,
+    next_leader: Option<NodeId>,
 ) -> Result<(), TermError> {
     let services = &leader.context.services;
-    let written = written.await.map_err(|_gone| TermError::TrainerEnded)?.map_err(TermError::TrainerFails)?;
     let state = services.blobs.finish(written, layout).await?;
-    services.blobs.defer(&state);
+    match next_leader {
+        Some(_) => services.blobs.prefer([&state]),
+        None => services.blobs.defer(&state),
+    }
     let refused = |peer: NodeId, why: TransferError| {
         tracing::info!(peer = %peer.short(), %why, "a holder did not take the optimizer's state");
     };
     let leads = || services.groups.leadership(&leader.model).is_some_and(|view| view.get().term == term);
-    let holders = place_on_second((services, &leader.model), (vec![state.clone()], None), &[], leads, refused).await?;
+    let may_retry = || leads().then_some(()).ok_or(TermError::Superseded);
+    may_retry()?;
+    let placement =
+        Placement { manifests: vec![state.clone()], delta: None, preferred: next_leader.as_slice(), hedge_after: None };
+    let holders = place_on_second((services, &leader.model), placement, may_retry, refused).await?;
     let entry = ControlEntry::OptimizerStateKept { version, state, holders };
     match services.groups.propose_as(&leader.model, term, entry).await? {
         Applied::Yes | Applied::Already => Ok(()),

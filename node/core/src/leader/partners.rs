@@ -9,13 +9,14 @@ use starling_protocol::status::JobStatus;
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{JobId, ModelName};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
-/// Watches the partners of `job`, and tells the ledger which of them only answer. Never returns.
-pub(super) async fn watch(leader: &Leader, job: JobState) {
+/// Watches the partners of `job`, and tells the ledger which of them only answer.
+pub(super) async fn watch(leader: Arc<Leader>, job: JobState) {
     let learns = |role: &RoleSpec| if let RoleSpec::Learns(model) = role { Some(model.clone()) } else { None };
     let partners: BTreeSet<ModelName> = job.spec.roles.values().filter_map(learns).collect();
     if partners.is_empty() {
-        return std::future::pending().await;
+        return;
     }
     // The answers so far, each with the partner's job that ran then: an answer holds until that job changes.
     let mut asked: BTreeMap<ModelName, (Option<JobId>, bool)> = BTreeMap::new();
@@ -25,7 +26,7 @@ pub(super) async fn watch(leader: &Leader, job: JobState) {
                 continue;
             };
             if asked.get(model).is_none_or(|(then, _)| *then != running)
-                && let Some(done) = is_done(leader, model, &job).await
+                && let Some(done) = is_done(&leader, model, &job).await
             {
                 asked.insert(model.clone(), (running, done));
             }

@@ -5,6 +5,7 @@ use crate::TransferError;
 use crate::blobs::Blobs;
 use crate::services::Services;
 use futures::StreamExt;
+use futures::future::OptionFuture;
 use futures::stream::FuturesUnordered;
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
@@ -21,24 +22,35 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(2);
 /// Pause after all live holders refused.
 const RETRY: Duration = Duration::from_millis(300);
 
-/// Has a second invited node store `manifests`, which lie here, the first of them by way of a delta if there is one: the
-/// best reachable one, if possible one of `preferred`. Returns both holders, or this node alone if no other one can.
-/// Goes on while a live holder exists but none takes them, as long as `goes_on` says so.
+/// What is to be placed, and where.
+pub(super) struct Placement<'a> {
+    /// They are stored on this node.
+    pub(super) manifests: Vec<Manifest>,
+    /// A shorter way to the first of them.
+    pub(super) delta: Option<DeltaManifest>,
+    /// The nodes that are asked first.
+    pub(super) preferred: &'a [NodeId],
+    /// After this time a second node is asked beside the first, whose link may be the slow one.
+    pub(super) hedge_after: Option<Duration>,
+}
+
+/// Has the best reachable invited node store the `placement`. Returns both holders, or this node alone if no other one
+/// can. Goes on while a live holder exists but none takes it, and asks `may_retry` after each round.
 ///
 /// # Errors
-/// When `goes_on` does not, the quorum stays away, or the chunks are no longer here: no state names them yet, so the
-/// collector deletes them after a long wait.
+/// Those of `may_retry`; and when the quorum stays away, or the chunks are no longer here.
 pub(super) async fn place_on_second(
     (services, model): (&Services, &ModelName),
-    (manifests, delta): (Vec<Manifest>, Option<DeltaManifest>),
-    preferred: &[NodeId],
-    goes_on: impl Fn() -> bool,
+    placement: Placement<'_>,
+    mut may_retry: impl FnMut() -> Result<(), TermError>,
     refused: impl Fn(NodeId, TransferError),
 ) -> Result<Vec<NodeId>, TermError> {
+    let Placement { manifests, delta, preferred, .. } = &placement;
     let local = services.node();
     let key = manifests.first().ok_or(TermError::NothingToPlace)?.hash;
-    while goes_on() {
-        let mut order = match services.second_holders(model, key, &manifests) {
+    let _kept = services.blobs.keep(manifests, delta.as_ref());
+    loop {
+        let mut order = match services.second_holders(model, key, manifests) {
             Ok(order) if order.is_empty() || planted::has(Bug::SkipSecondReplica) => return Ok(vec![local]),
             Ok(order) if planted::has(Bug::NameEmptyReplica) => return Ok(vec![local, order[0]]),
             // A short outage must not cost the step.
@@ -51,31 +63,34 @@ pub(super) async fn place_on_second(
         // One without a connection may be gone and not missed yet: it is asked last.
         let (near, far): (Vec<_>, Vec<_>) = order.into_iter().partition(|n| services.transport.is_connected(*n));
         let order = [near, far].concat();
-        if let Some(peer) = place_on_one(&services.blobs, order, &manifests, delta.as_ref(), &refused).await {
+        if let Some(peer) = place_on_one(&services.blobs, order, &placement, &refused).await {
             return Ok(vec![local, peer]);
         }
         sleep(RETRY).await;
-        for manifest in &manifests {
+        for manifest in manifests {
             let here = services.blobs.hold(manifest, &[]).await;
-            here.map_err(TermError::Collected)?;
+            here.map_err(TermError::Damaged)?;
         }
+        may_retry()?;
     }
-    Err(TermError::Superseded)
 }
 
-/// Has one node of `order` store `manifests` and returns that node. The next one is asked when one refuses or stops
-/// answering.
+/// Has one node of `order` store the `placement` and returns that node. The next one is asked when one refuses, stops
+/// answering or is slow.
 async fn place_on_one(
     blobs: &Blobs,
     order: Vec<NodeId>,
-    manifests: &[Manifest],
-    delta: Option<&DeltaManifest>,
+    placement: &Placement<'_>,
     refused: impl Fn(NodeId, TransferError),
 ) -> Option<NodeId> {
     let mut asked = FuturesUnordered::new();
+    // All copies share this node's uplink, so there is only one hedge.
+    let mut hedge_after = placement.hedge_after.filter(|_| order.len() > 1);
     for peer in order {
-        asked.push(async move { (peer, blobs.place(peer, manifests.to_vec(), delta.cloned()).await) });
+        asked
+            .push(async move { (peer, blobs.place(peer, placement.manifests.clone(), placement.delta.clone()).await) });
         let mut gone = pin!(is_gone(blobs, peer));
+        let mut slow = pin!(OptionFuture::from(hedge_after.take().map(sleep)));
         loop {
             tokio::select! {
                 biased;
@@ -88,6 +103,10 @@ async fn place_on_one(
                         }
                     }
                 },
+                Some(()) = &mut slow => {
+                    refused(peer, TransferError::Slow);
+                    break;
+                }
                 () = &mut gone => {
                     refused(peer, TransferError::Silent);
                     break;
@@ -95,7 +114,7 @@ async fn place_on_one(
             }
         }
     }
-    // A node that was passed over as silent may still have stored the weights: its late answer counts.
+    // A node that was passed over may still have stored the weights: its late answer counts.
     while let Some((from, placed)) = asked.next().await {
         match placed {
             Ok(()) => return Some(from),

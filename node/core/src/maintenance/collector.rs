@@ -1,15 +1,17 @@
 //! The collector deletes rollouts some time after a step consumed them, and chunks and files that no state names.
 //!
-//! A rollout goes only when this node's own log says that a committed step consumed it, and when, or that its job is
-//! over (I4).
+//! A rollout goes only when this node's own log says that a committed step consumed it, and when, or that it
+//! cannot count any more (I4).
 
 use super::MaintenanceConfig;
 use super::named::{Hashes, Named};
+use starling_protocol::consumed::CONSUMED_STEPS_KEPT;
 use starling_protocol::control::ModelState;
 use starling_protocol::manifest::CHUNK_LEN_BYTES;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::rollout::read_rollout;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId, Timestamp};
+use starling_storage::by_use::{self, RolloutUse};
 use starling_storage::files::{self, StoredFile};
 use starling_storage::images::{self, ImageUse};
 use starling_storage::{Store, StoreError, blobs, rollouts, steps};
@@ -31,7 +33,7 @@ const RECLAIM_BYTES: u64 = 256 << 20;
 /// A reclaim gives back at least one part in so many of the store: it copies three times that at most.
 const RECLAIM_SHARE: u64 = 4;
 
-/// Rollouts of jobs that are over are read to learn their age: so often in the time for which they are kept.
+/// Rollouts that cannot count any more are read to learn their age: so often in the time for which they are kept.
 const LEFT_OVER_LOOKS: u32 = 24;
 
 /// The node's knowledge when it collects.
@@ -67,7 +69,7 @@ pub struct Collector {
     rollouts_after: Option<(JobId, RolloutId)>,
     /// The time when each job was first seen to be over.
     over_since: BTreeMap<JobId, Timestamp>,
-    /// The time when the rollouts of each finished job were last read, and the job whose rollouts are being read.
+    /// The time when the rollouts of each job were last read, and the job whose rollouts are being read.
     looked_at: BTreeMap<JobId, Timestamp>,
     looks_at: Option<JobId>,
     blobs_after: Option<Hash>,
@@ -146,14 +148,17 @@ impl Collector {
             known.models.iter().flat_map(|(name, s)| s.jobs.iter().map(move |j| (j.job, name))).collect();
         let mut committed: BTreeMap<(&ModelName, PolicyVersion), Option<Timestamp>> = BTreeMap::new();
         let over = jobs_over(&known.models);
-        self.looked_at.retain(|job, _| over.contains(job));
+        self.looked_at.retain(|job, _| model_of.contains_key(job));
         self.over_since.retain(|job, _| over.contains(job));
         for job in &over {
             self.over_since.entry(*job).or_insert(known.now);
         }
         let (mut dead, mut left_over) = (Vec::new(), Vec::new());
         for (job, id, by) in rows {
-            if by.is_none() && over.contains(&job) && self.reads(job, known.now, config.rollouts_kept) {
+            if by.is_none()
+                && is_useless(store, &known.models, job, id)?
+                && self.reads(job, known.now, config.rollouts_kept)
+            {
                 let over_since = self.over_since.get(&job).copied().unwrap_or(known.now);
                 match rollouts::get_rollout(store, id) {
                     Ok(Some(envelope)) if is_past(&envelope, over_since, known.now, config.rollouts_kept) => {
@@ -284,12 +289,31 @@ impl Collector {
 }
 
 /// Jobs of these models that are over: no step will use their rollouts any more.
-pub(super) fn jobs_over(models: &[(ModelName, Arc<ModelState>)]) -> BTreeSet<JobId> {
+fn jobs_over(models: &[(ModelName, Arc<ModelState>)]) -> BTreeSet<JobId> {
     let jobs = models.iter().flat_map(|(_, state)| &state.jobs);
     jobs.filter(|job| job.end.is_some()).map(|job| job.job).collect()
 }
 
-/// Whether the episode of a rollout whose job is over ended so long ago that the rollout may be deleted. All holders
+/// Whether an unconsumed rollout cannot count any more: its job or its evaluation is over, or it is far too stale.
+pub(super) fn is_useless(
+    store: &dyn Store,
+    models: &[(ModelName, Arc<ModelState>)],
+    job: JobId,
+    id: RolloutId,
+) -> Result<bool, StoreError> {
+    let found =
+        models.iter().find_map(|(_, state)| Some((state.version, state.jobs.iter().rfind(|it| it.job == job)?)));
+    let Some((version, job)) = found else { return Ok(false) };
+    if job.end.is_some() {
+        return Ok(true);
+    }
+    Ok(by_use::use_of(store, job.job, id)?.is_some_and(|used_for| match used_for {
+        RolloutUse::Training { oldest_steps } => version.steps().saturating_sub(oldest_steps) > CONSUMED_STEPS_KEPT,
+        RolloutUse::Evaluation(phase) => job.evaluation(phase).is_some(),
+    }))
+}
+
+/// Whether the episode of a useless rollout ended so long ago that the rollout may be deleted. All holders
 /// come to the same answer, so that none restores what another deletes. An episode that claims to end later than its job
 /// did goes with the job: its gateway's clock may be wrong, or say that the disk is never to be free again.
 pub(super) fn is_past(envelope: &[u8], over_since: Timestamp, now: Timestamp, kept: Duration) -> bool {

@@ -57,7 +57,7 @@ pub struct MaintenanceConfig {
     /// A holder that is gone for longer is replaced. Default 30 s: most restarts are over by then, and copying what a
     /// node held for a reboot of it would be in vain. A node that starts waits as long before it copies anything.
     pub grace: Duration,
-    /// How long a rollout is kept after a step consumed it or, if none did and its job is over, after its episode
+    /// How long a rollout is kept after a step consumed it or, if it cannot count any more, after its episode
     /// ended. Default one day, for people who look at rollouts.
     pub rollouts_kept: Duration,
     /// Committed versions whose weights are kept beside what a model's state names. Default 4.
@@ -145,6 +145,7 @@ impl Maintenance {
     }
 
     async fn run(self: Arc<Self>, shutdown: CancellationToken) {
+        self.services.rollouts.complete_index().await;
         let started = Instant::now();
         let mut members = self.services.membership.watch_holders();
         let mut absences = Absences::default();

@@ -1,7 +1,7 @@
 //! A page of this node's rollouts: the search for their other holders, and copies for those on too few nodes.
 
 use super::Maintenance;
-use super::collector::{is_past, jobs_over};
+use super::collector::{is_past, is_useless};
 use super::sweep::Piece;
 use crate::runtime::blocking;
 use starling_protocol::planted::{self, Bug};
@@ -37,8 +37,17 @@ impl Maintenance {
         leaving: bool,
     ) -> (Piece<Cursor>, u64) {
         let store = self.services.store.clone();
-        let rows = match blocking(move || rollouts::page(&*store, after, PAGE_ROWS)).await {
-            Ok(Ok(rows)) => rows,
+        let models = self.states();
+        let read = move || {
+            let rows = rollouts::page(&*store, after, PAGE_ROWS)?;
+            let mut useless = BTreeSet::new();
+            for (job, id, _) in rows.iter().filter(|(_, _, by)| by.is_none()) {
+                useless.extend(is_useless(&*store, &models, *job, *id)?.then_some(*id));
+            }
+            Ok::<_, StoreError>((rows, useless))
+        };
+        let (rows, useless) = match blocking(read).await {
+            Ok(Ok(read)) => read,
             Ok(Err(e)) => {
                 tracing::error!(error = %e, "cannot read the index of rollouts");
                 self.report_trouble(Some(format!("reading the index of rollouts: {e}")));
@@ -50,9 +59,8 @@ impl Maintenance {
         let unconsumed: Vec<Cursor> =
             rows.into_iter().filter(|(_, _, by)| by.is_none()).map(|(job, id, _)| (job, id)).collect();
         let checked = unconsumed.len() as u64;
-        let over = jobs_over(&self.states());
-        let (short, lacking, uncertain) = self.find_short(unconsumed, &over, holders, leaving).await;
-        let mut piece = self.send_copies(short, over).await;
+        let (short, lacking, uncertain) = self.find_short(unconsumed, &useless, holders, leaving).await;
+        let mut piece = self.send_copies(short, useless).await;
         piece.uncertain += uncertain;
         piece.short = lacking;
         // Cut at the limit of bytes: the rest of the page comes next time.
@@ -65,7 +73,7 @@ impl Maintenance {
     async fn find_short(
         &self,
         rows: Vec<Cursor>,
-        over: &BTreeSet<JobId>,
+        useless: &BTreeSet<RolloutId>,
         holders: &Holders,
         leaving: bool,
     ) -> (Vec<Short>, u64, u64) {
@@ -126,7 +134,7 @@ impl Maintenance {
         let (mut short, mut lacking, mut unplaced) = (Vec::new(), 0, 0);
         for (job, id, copies, window) in windows {
             // I4: of a job that runs, this node's own log says what was consumed, if it has that.
-            let is_logged = replication.contains_key(&job) && !over.contains(&job);
+            let is_logged = replication.contains_key(&job) && !useless.contains(&id);
             if consumed.contains(&id) && (!is_logged || planted::has(Bug::TrustEverybody)) {
                 continue;
             }
@@ -153,8 +161,8 @@ impl Maintenance {
     }
 
     /// Sends copies until the limit of bytes; then [`Piece::next`] is the last rollout dealt with.
-    /// What is left of the jobs in `over` and may go is not copied.
-    async fn send_copies(&self, short: Vec<Short>, over: BTreeSet<JobId>) -> Piece<Cursor> {
+    /// Rollouts that are `useless` and may be deleted are not copied.
+    async fn send_copies(&self, short: Vec<Short>, useless: BTreeSet<RolloutId>) -> Piece<Cursor> {
         if short.is_empty() {
             return Piece::default();
         }
@@ -165,7 +173,7 @@ impl Maintenance {
             let mut next = None;
             for s in short {
                 match rollouts::get_rollout(&*store, s.id) {
-                    Ok(Some(body)) if over.contains(&s.job) && is_past(&body, now, now, kept) => {}
+                    Ok(Some(body)) if useless.contains(&s.id) && is_past(&body, now, now, kept) => {}
                     Ok(Some(body)) => {
                         let sealed = SealedRollout::of_stored(s.id, body);
                         bytes += sealed.len_bytes_with_images();

@@ -8,7 +8,7 @@ use crate::runtime::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
 use serde_bytes::ByteBuf;
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, VerifiedRollout, read_rollout, verify_rollout};
-use starling_protocol::wire::{RolloutAnnouncement, RolloutCall, RolloutReply};
+use starling_protocol::wire::{RolloutAnnouncement, RolloutCall, RolloutReply, UsableRollouts};
 use starling_protocol::{Hash, JobId, ModelName, NodeId, RolloutId};
 use starling_storage::{Durability, Store, StoreError, rollouts};
 use starling_transport::CallError;
@@ -156,11 +156,17 @@ impl Rollouts {
         false
     }
 
-    /// Every unconsumed rollout of `job` that invited holders list, apart from those that this node has marked as settled.
+    /// Every `usable` rollout of `job` that invited holders list, apart from those that this node has marked as settled.
     /// Returns as soon as at most `unheard_max` of the holders have not answered, though never without any answer.
-    pub async fn list_unconsumed(&self, model: &ModelName, job: JobId, unheard_max: usize) -> Vec<RolloutAnnouncement> {
+    pub async fn list_unconsumed(
+        &self,
+        model: &ModelName,
+        job: JobId,
+        usable: UsableRollouts,
+        unheard_max: usize,
+    ) -> Vec<RolloutAnnouncement> {
         let holders = self.invited.holders().into_iter().filter(|holder| self.invited.has_for(model, *holder));
-        let mut lists: FuturesUnordered<_> = holders.map(|holder| self.list_of(holder, job)).collect();
+        let mut lists: FuturesUnordered<_> = holders.map(|holder| self.list_of(holder, job, usable)).collect();
         let (mut unheard, enough) = (lists.len(), unheard_max.min(lists.len().saturating_sub(1)));
         let mut holders_of: BTreeMap<RolloutId, Vec<NodeId>> = BTreeMap::new();
         while unheard > enough
@@ -171,6 +177,7 @@ impl Rollouts {
                 holders_of.entry(id).or_default().push(holder);
             }
         }
+        drop(lists);
         // A holder outside the model's group lists consumed rollouts too, and the state knows only the newest of those.
         let store = self.store.clone();
         let model = model.clone();
@@ -183,10 +190,10 @@ impl Rollouts {
     }
 
     /// The unconsumed rollouts of `job` at `holder`; `None` when its list is not complete.
-    async fn list_of(&self, holder: NodeId, job: JobId) -> (NodeId, Option<Vec<RolloutId>>) {
+    async fn list_of(&self, holder: NodeId, job: JobId, usable: UsableRollouts) -> (NodeId, Option<Vec<RolloutId>>) {
         let (mut all, mut after) = (Vec::new(), None);
         loop {
-            let call = RolloutCall::List { job, after, limit: LIST_MAX };
+            let call = RolloutCall::List { job, after, limit: LIST_MAX, only: Some(usable) };
             match self.ask(holder, &call).await {
                 Ok(RolloutReply::Ids(ids)) => {
                     let mut before = after;

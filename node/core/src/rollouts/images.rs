@@ -111,7 +111,8 @@ impl Rollouts {
             let expected = IMAGE_PART_LEN_BYTES.min(len - bytes.len());
             let limit = CALL_LIMIT + Duration::from_secs((AT_ONCE * expected) as u64) / RATE_MIN;
             let call = encode(&RolloutCall::GetImage { image, offset });
-            match reply(&self.transport.call(source, Service::Rollouts, call.into(), limit).await?)? {
+            let body = self.deadlines.call(&*self.transport, source, Service::Rollouts, call.into(), limit).await?;
+            match reply(&body)? {
                 RolloutReply::ImagePart(part) if part.len() == expected => bytes.extend_from_slice(&part),
                 RolloutReply::Refused(peer_text) => return Err(TransferError::Refused { peer_text }),
                 _ => return Err(TransferError::UnexpectedReply),

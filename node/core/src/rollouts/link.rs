@@ -4,6 +4,7 @@
 //! and about a second of data waits for it, behind which heartbeats may have to queue. A call's time limit follows the
 //! bytes that are under way. That limit is generous, so a dead holder is known by its leaving the mesh instead.
 
+use crate::deadlines::Deadlines;
 use crate::membership::Membership;
 use crate::{TransferError, watch};
 use bytes::Bytes;
@@ -34,6 +35,7 @@ const SLOW: Duration = Duration::from_secs(1);
 pub(super) struct Link {
     transport: SharedTransport,
     membership: Arc<Membership>,
+    deadlines: Deadlines,
     load: watch::Sender<Load>,
     /// Held by the call that enters the window next, so that calls enter in order.
     next: tokio::sync::Mutex<()>,
@@ -64,7 +66,7 @@ impl Drop for Counted<'_> {
 impl Link {
     pub(super) fn new(transport: SharedTransport, membership: Arc<Membership>) -> Self {
         let (load, _) = watch::channel(Load { window: WINDOW_MIN, in_window: 0, under_way: 0 });
-        Self { transport, membership, load, next: tokio::sync::Mutex::default() }
+        Self { transport, membership, deadlines: Deadlines::default(), load, next: tokio::sync::Mutex::default() }
     }
 
     /// Most bytes of several envelopes in one call to `holder`.
@@ -80,7 +82,7 @@ impl Link {
         call: &RolloutCall,
         len_bytes: usize,
     ) -> Result<Bytes, TransferError> {
-        let send = |limit| self.transport.call(holder, Service::Rollouts, encode(call).into(), limit);
+        let send = |limit| self.deadlines.call(&*self.transport, holder, Service::Rollouts, encode(call).into(), limit);
         if holder == self.transport.local() || !self.membership.is_live(holder) {
             return Ok(send(CALL_LIMIT).await?);
         }

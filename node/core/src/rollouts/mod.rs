@@ -19,6 +19,7 @@ mod strangers;
 pub use images::ImageFetchError;
 
 use crate::access::invited::Invited;
+use crate::deadlines::Deadlines;
 use crate::membership::Membership;
 use crate::models::Models;
 use crate::runtime::{Stopped, spawn};
@@ -41,7 +42,7 @@ use starling_transport::SharedTransport;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{OnceCell, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// A rollout is not acknowledged. Some holders may have it already; replicating it again is harmless.
@@ -85,6 +86,9 @@ pub struct Rollouts {
     holders: Mutex<BTreeMap<NodeId, mpsc::WeakSender<Put>>>,
     uplink: Arc<Link>,
     downlink: Link,
+    deadlines: Deadlines,
+    /// See [`Rollouts::complete_index`].
+    is_indexed: OnceCell<bool>,
     images: images::ImageTransfers,
     /// Expected length of the next reply with rollouts, by the last ones.
     reply_len_bytes: AtomicUsize,
@@ -117,6 +121,8 @@ impl Rollouts {
             store,
             uplink: Arc::new(Link::new(transport.clone(), membership.clone())),
             downlink: Link::new(transport.clone(), membership.clone()),
+            deadlines: Deadlines::default(),
+            is_indexed: OnceCell::new(),
             images: images::ImageTransfers::default(),
             reply_len_bytes: AtomicUsize::new(fetch::FIRST_REPLY_LEN_BYTES),
             transport,
@@ -273,7 +279,7 @@ impl Rollouts {
     }
 
     async fn ask(&self, holder: NodeId, call: &RolloutCall) -> Result<RolloutReply, TransferError> {
-        reply(&self.transport.call(holder, Service::Rollouts, encode(call).into(), CALL_LIMIT).await?)
+        reply(&self.deadlines.call(&*self.transport, holder, Service::Rollouts, encode(call).into(), CALL_LIMIT).await?)
     }
 
     /// The rollouts of `ids` that `holder` has, and those that it knows to be consumed.

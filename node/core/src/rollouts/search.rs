@@ -34,7 +34,7 @@ impl Rollouts {
         limit: u32,
         holders: &mut Vec<NodeId>,
     ) -> Vec<RolloutId> {
-        let lists = self.ids_at(holders, &RolloutCall::List { job, after, limit }).await;
+        let lists = self.ids_at(holders, &RolloutCall::List { job, after, limit, only: None }).await;
         let ids: BTreeSet<RolloutId> = lists.into_iter().flat_map(|(_, ids)| ids).collect();
         ids.into_iter().filter(|id| Some(*id) > after).take(limit as usize).collect()
     }

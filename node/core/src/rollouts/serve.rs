@@ -13,7 +13,7 @@ use starling_protocol::wire::{HAVE_MAX, RolloutCall, RolloutReply};
 use starling_protocol::{JobId, NodeId, RolloutId};
 use starling_storage::images::{self, RolloutImages};
 use starling_storage::quarantine::quarantine_rollout;
-use starling_storage::{Durability, SharedStore, Store, StoreError, consumed, given_up, rollouts};
+use starling_storage::{Durability, SharedStore, Store, StoreError, by_use, consumed, given_up, rollouts};
 use starling_transport::InboundError;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -53,16 +53,31 @@ impl Rollouts {
                 corrupt.into_iter().for_each(|id| self.repair_later(id));
                 bodies.map(RolloutReply::Bodies)
             }
-            RolloutCall::List { job, after, limit } => {
-                blocking(move || rollouts::list_unconsumed(&*store, job, after, (limit as usize).min(4096)))
-                    .await?
-                    .map(RolloutReply::Ids)
+            RolloutCall::List { job, after, limit, only } => {
+                let limit = (limit as usize).min(4096);
+                let ids = match only {
+                    Some(usable) if self.complete_index().await => {
+                        blocking(move || by_use::list_usable(&*store, job, usable, after, limit)).await?
+                    }
+                    _ => blocking(move || rollouts::list_unconsumed(&*store, job, after, limit)).await?,
+                };
+                ids.map(RolloutReply::Ids)
             }
             RolloutCall::Have(ids) => blocking(move || have(&*store, ids))
                 .await?
                 .map(|(held, consumed)| RolloutReply::Have { held, consumed }),
         };
         Ok(reply.unwrap_or_else(refused))
+    }
+
+    /// Indexes the rollouts that an older release has stored, once for each start. Returns whether that has worked.
+    pub(crate) async fn complete_index(&self) -> bool {
+        let store = self.store.clone();
+        let complete = move || {
+            let failed = |error: &StoreError| tracing::warn!(%error, "cannot index the stored rollouts, so leaders get all of them");
+            by_use::complete(&*store).inspect_err(failed).is_ok()
+        };
+        *self.is_indexed.get_or_init(|| async { blocking(complete).await == Ok(true) }).await
     }
 
     async fn store_all(&self, from: NodeId, bodies: Vec<ByteBuf>) -> Result<RolloutReply, Stopped> {

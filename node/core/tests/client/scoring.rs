@@ -102,3 +102,15 @@ async fn what_cannot_be_scored_is_refused_at_once() {
         assert!(matches!(world.score(&tokens, top).await, Err(GenerationError::Refused(_))), "{top}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn scores_wait_while_all_queues_are_full() {
+    let world = World::start().await;
+    let set_busy = |is_busy| SERVERS.iter().for_each(|n| world.nodes[n].control.busy.store(is_busy, Ordering::Relaxed));
+    set_busy(true);
+    let (scores, ()) = tokio::join!(world.score(&[5, 6], 1), async {
+        tokio::time::sleep(Duration::from_secs(200)).await;
+        set_busy(false);
+    });
+    assert_eq!(scores.unwrap().logprobs, [-5.0, -6.0]);
+}

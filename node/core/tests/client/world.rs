@@ -190,6 +190,7 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
         oldest_version: Default::default(),
         can_move: false,
         priority: 0,
+        tie_break: 0,
         is_buffered: false,
         images: Vec::new(),
     }
@@ -267,6 +268,7 @@ impl ReceivedCompletion {
             has_teacher: false,
             budget: Default::default(),
             environment_seed: None,
+            due_after_steps: 0,
         };
         let rollout = self.rollout(&assignment, keep);
         let sealed = rollout.seal(&TestKey(id(CLIENT))).unwrap();

@@ -3,6 +3,7 @@
 
 mod devices;
 mod engines;
+mod stalls;
 mod weights;
 
 use std::collections::{BTreeMap, BTreeSet};

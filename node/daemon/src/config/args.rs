@@ -74,7 +74,7 @@ pub struct RunArgs {
     #[arg(long, default_value = "40MiB", value_name = "SIZE")]
     pub store_memory: String,
     /// How long rollouts are kept after a step consumed them, e.g. 36h. Unconsumed rollouts, such as those of
-    /// evaluations, are deleted this long after their episode, once their job has ended.
+    /// evaluations, are deleted this long after their episode, once they are of no use.
     #[arg(long, default_value = "1d", value_name = "TIME")]
     pub rollouts_kept: String,
     /// The optimizer leader's heartbeat interval. A round trip between two servers must take at most three quarters of

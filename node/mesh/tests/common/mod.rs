@@ -45,6 +45,8 @@ pub(crate) struct Inbox {
     pub refused_gossip: usize,
     /// Slow calls that ended before their answer.
     pub given_up: usize,
+    /// Calls for a long answer.
+    pub chunks: usize,
 }
 
 /// Counts a call that is dropped.
@@ -72,6 +74,10 @@ impl Inbound for Logic {
                 let _counted = GivenUp(&self.seen);
                 tokio::time::sleep(Duration::from_secs(60)).await;
                 Ok(body)
+            }
+            b"chunk" => {
+                self.seen.lock().chunks += 1;
+                Ok(Bytes::from(vec![0; 1 << 20]))
             }
             b"who" => Ok(Bytes::copy_from_slice(from.as_bytes())),
             b"long" => Ok(Bytes::from(vec![0; starling_protocol::wire::CALL_LEN_BYTES_MAX + 1])),

@@ -49,6 +49,8 @@ pub(crate) struct OpenGroup {
     pub(crate) rank: u64,
     /// The number of earlier groups at this position that were given up while all their agents still ran.
     pub(crate) timed_out_groups: u32,
+    /// The number of the model's steps before the one that is to train it.
+    pub(crate) due_after_steps: u64,
     /// The oldest version that may sample its episodes.
     pub(crate) oldest_version: PolicyVersion,
     /// When this leader first leased one of its episodes.
@@ -85,6 +87,7 @@ impl OpenGroup {
             position,
             rank: position,
             timed_out_groups: 0,
+            due_after_steps: 0,
             oldest_version,
             begun_at: None,
             took: Duration::ZERO,
@@ -193,7 +196,7 @@ impl<T: Ord + Copy> ByOrigin<T> {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 struct Urgency {
     is_overdue: bool,
-    oldest_version_steps: u64,
+    due_after_steps: u64,
     group: GroupId,
 }
 
@@ -227,8 +230,7 @@ impl Index<GroupId, OpenGroup> for GroupIndex {
             change.count(&mut set.counting_towards_steps, counts_towards_step);
         }
         if group.taken_slots() < self.rules.size {
-            let oldest_version_steps = group.oldest_version.steps();
-            let urgency = Urgency { is_overdue: group.is_overdue, oldest_version_steps, group: id };
+            let urgency = Urgency { is_overdue: group.is_overdue, due_after_steps: group.due_after_steps, group: id };
             change.list(self.with_free_slot.list_of(group), urgency);
             if group.running.is_empty() {
                 change.list(self.idle.list_of(group), (group.rollouts.len(), id));

@@ -133,6 +133,7 @@ impl Liar {
             has_teacher: false,
             budget: Default::default(),
             environment_seed: None,
+            due_after_steps: 0,
         })
     }
 
@@ -216,6 +217,7 @@ fn request(episode: &Assignment) -> Generate {
         oldest_version: Default::default(),
         can_move: false,
         priority: 0,
+        tie_break: 0,
         is_buffered: false,
         images: Vec::new(),
     }

@@ -131,7 +131,11 @@ impl Liar {
             return;
         };
         // With a model of its own it is still a member of the mesh, which may ask for rollouts by their ids.
-        let call = if drops { RolloutCall::Have(Vec::new()) } else { RolloutCall::List { job, after: None, limit: 1 } };
+        let call = if drops {
+            RolloutCall::Have(Vec::new())
+        } else {
+            RolloutCall::List { job, after: None, limit: 1, only: None }
+        };
         for peer in self.holders() {
             if let Some(RolloutReply::Ids(_) | RolloutReply::Have { .. }) =
                 self.call(peer, Service::Rollouts, &call).await

@@ -97,7 +97,7 @@ impl Liar {
     pub(super) async fn read_rollouts(&mut self, model: &ModelName) {
         let Some(job) = self.core.models().get(model).and_then(|known| known.running_job) else { return };
         for peer in self.holders() {
-            let list = RolloutCall::List { job, after: None, limit: ROLLOUTS };
+            let list = RolloutCall::List { job, after: None, limit: ROLLOUTS, only: None };
             let Some(RolloutReply::Ids(ids)) = self.call(peer, Service::Rollouts, &list).await else { continue };
             let got = self.call(peer, Service::Rollouts, &RolloutCall::Get(ids)).await;
             let Some(RolloutReply::Bodies(bodies)) = got else { continue };

@@ -93,6 +93,7 @@ impl Inner {
         }
         if lease.assignment.purpose == Purpose::Train {
             request.priority = u32::try_from(lease.assignment.oldest_version.steps() + 1).unwrap_or(u32::MAX);
+            request.tie_break = u8::try_from(lease.assignment.due_after_steps).unwrap_or(u8::MAX);
         }
         request.can_move = self.readers_below(&request.model, POOL_REVISION).is_empty();
     }

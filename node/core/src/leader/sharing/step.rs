@@ -109,15 +109,19 @@ impl SharedStep {
     }
 
     async fn with_contributor(&self, server: NodeId, pace: Pace) {
-        let vanishes = async {
+        let given_up = async {
             while self.leader.context.services.membership.is_live(server) {
+                if self.table.lock().is_overdue(server, self.now_s()) {
+                    return "its sum was so late that the leader computed its parts";
+                }
                 sleep(LOOK_EVERY).await;
             }
+            "it no longer answers"
         };
         let contribution = tokio::select! {
             biased;
             contribution = self.contribution_of(server, pace) => contribution,
-            () = vanishes => Err(PartsFailure::passing("it no longer answers")),
+            cause = given_up => Err(PartsFailure::passing(cause)),
         };
         // Nothing may interrupt this: a sum that the trainer has got counts, whatever becomes of its server.
         let outcome = match contribution {

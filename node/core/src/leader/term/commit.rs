@@ -2,10 +2,11 @@
 
 use super::{Attempt, JobRun, Training, millis};
 use crate::TransferError;
-use crate::consensus::ProposeError;
+use crate::consensus::{Occasion, ProposeError};
 use crate::leader::batch::{engines_of, judged_means, metrics_of};
 use crate::leader::errors::TermError;
-use crate::leader::placing::place_on_second;
+use crate::leader::handover::FailedAttempts;
+use crate::leader::placing::{Placement, place_on_second};
 use crate::leader::publish::Published;
 use crate::leader::sharing::CommitTimes;
 use crate::leader::volunteers::contributions;
@@ -21,6 +22,9 @@ use std::pin::pin;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
+
+/// Added to three times the usual time of publishing, before another node is asked to hold the weights too.
+const HEDGE_AFTER_MIN: Duration = Duration::from_secs(2);
 
 impl JobRun<'_> {
     /// Stores what a step has changed of the weights.
@@ -94,6 +98,9 @@ impl JobRun<'_> {
             metrics,
             merged: new_base.filter(|_| before.weights.as_ref().is_some_and(|w| w.content == Content::Adapted)),
         };
+        if stepped.report.changed {
+            self.leader.note_cost(&step);
+        }
         let facts = words::step(&step.metrics);
         self.propose_or(step, StepCommitted::for_older_voters, |step| ControlEntry::StepCommitted(Box::new(step)))
             .await?;
@@ -110,6 +117,7 @@ impl JobRun<'_> {
             loaded.base.take_if(|_| !published.has_adapters);
             if stepped.report.changed {
                 self.leader.copying.expect(self.job.job, publishing);
+                self.changed_at = Some(version);
             }
             if self.state_has_changed && self.leader.copying.is_due(version, &before) {
                 let written = loaded.trainer.save(Saved::OptimizerState, context.services.blobs.writer());
@@ -173,15 +181,34 @@ impl JobRun<'_> {
     /// Has a second node hold new weights. Waits, and reports it, while a live holder exists but none takes them.
     async fn place(&self, manifests: Vec<Manifest>, delta: Option<DeltaManifest>) -> Result<Vec<NodeId>, TermError> {
         let refused = |peer: NodeId, why: TransferError| {
+            self.passed_over.lock().insert(peer);
             self.leader.doing(format!("placing new weights: {} does not take them: {why}", peer.short()));
             tracing::warn!(peer = %peer.short(), %why, "a holder did not take the new weights");
         };
         let services = &self.leader.context.services;
         // Whoever serves the model has its former weights, and needs the new ones anyway.
-        let servers = services.models.servers_of(&self.leader.model);
-        let placed =
-            place_on_second((services, &self.leader.model), (manifests, delta), &servers, || true, refused).await;
-        placed.map_err(|e| TermError::StepLost(Box::new(e)))
+        let mut servers = services.models.servers_of(&self.leader.model);
+        {
+            // Servers that were slow or have failed are asked last, until that is true of all.
+            let mut passed_over = self.passed_over.lock();
+            servers.retain(|server| *server != services.node());
+            passed_over.retain(|node| servers.contains(node));
+            if passed_over.len() == servers.len() {
+                passed_over.clear();
+            }
+            servers.retain(|server| !passed_over.contains(server));
+        }
+        let hedge_after = self.leader.usual_publishing().map(|usual| 3 * usual + HEDGE_AFTER_MIN);
+        let placement = Placement { manifests, delta, preferred: &servers, hedge_after };
+        let mut rounds = FailedAttempts::new();
+        let may_retry = || match rounds.add() && self.leader.successor(Occasion::Stuck).is_some() {
+            true => Err(TermError::Unplaced),
+            false => Ok(()),
+        };
+        place_on_second((services, &self.leader.model), placement, may_retry, refused).await.map_err(|why| match why {
+            TermError::Unplaced => why,
+            _ => TermError::StepLost(Box::new(why)),
+        })
     }
 
     /// Proposes the `entry` of `record`, or of what `older` makes of it, for as long as a voter does not know all of it.

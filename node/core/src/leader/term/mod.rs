@@ -8,19 +8,22 @@ mod warnings;
 
 use super::batch::{samples_for_trials, samples_of};
 use super::errors::TermError;
+use super::handover::FailedAttempts;
 use super::heldout::HeldOutMeans;
 use super::intake::{Came, Intake};
 use super::judging::PendingScores;
 use super::loading::{LoadedTrainer, base_is_new, load_config, load_trainer, obstacle};
 use super::publish::Published;
 use super::sharing::Sharing;
-use super::source::{self, BatchSource, PendingSamples, PreparedSamples};
+use super::source::{self, BatchSource, PreparedSamples};
 use super::token_scores::Scorer;
 use super::volunteers::Unproven;
 use super::{BEAT, Leader, OpenJob, partners, words};
-use crate::consensus::ProposeError;
+use crate::consensus::{Occasion, ProposeError};
 use crate::hosting::TrainingGuard;
 use crate::runtime::{NodeScope, Stopped};
+use crate::task::Task;
+use crate::task_sets::TaskReadError;
 use crate::watch;
 use futures::FutureExt;
 use parking_lot::Mutex;
@@ -36,11 +39,10 @@ use starling_protocol::roster::Strangers;
 use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::words::count;
-use starling_protocol::{JobId, Term, pin};
+use starling_protocol::{JobId, NodeId, PolicyVersion, Term, pin};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
-use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -54,6 +56,11 @@ const QUIET: Duration = Duration::from_secs(2);
 const RETRY: Duration = Duration::from_millis(300);
 /// Pause after a panic, which will most likely come again.
 const PANICKED: Duration = Duration::from_secs(5);
+/// After a pause, a running step has this long to commit. Its operator wants the machine now, and the next leader can
+/// train the same rollouts.
+const PAUSED_STEP_LIMIT: Duration = Duration::from_secs(1);
+/// The last copy of the optimizer's state has this much longer. A node that stops pauses too, so this bounds its wait.
+const PAUSED_COPY_LIMIT: Duration = Duration::from_secs(5);
 /// Announcements taken at a time.
 const INTAKE_BATCH: usize = 128;
 
@@ -75,10 +82,12 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
     let shutdown = leader.context.shutdown.clone();
     let Some(mut leadership) = leader.context.services.groups.leadership(&leader.model) else { return };
     let mut pauses = leader.context.services.pause.receiver();
+    // The failures since the last progress of the model.
+    let mut failures = None;
     loop {
         let view = leadership.borrow_and_update().clone();
         if view.is_self && pauses.borrow_and_update().is_some() {
-            let asked = leader.hand_on(false).await;
+            let asked = leader.hand_on(Occasion::Idle).await;
             leader.doing(match asked {
                 Ok(()) => "this node is paused, and no other server can lead: nothing is trained meanwhile".into(),
                 Err(handed_on) => handed_on.to_string(),
@@ -112,9 +121,15 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
                     }
                 }
             };
-            // The step under way is given up: its operator wants the machine now, and the next leader trains the same
-            // rollouts.
-            let paused = async { while pauses.borrow_and_update().is_none() && pauses.changed().await.is_ok() {} };
+            let paused = async {
+                while pauses.borrow_and_update().is_none() && pauses.changed().await.is_ok() {}
+                if leader.open.lock().is_some() {
+                    tokio::time::sleep(PAUSED_STEP_LIMIT).await;
+                }
+                if timeout(PAUSED_COPY_LIMIT, leader.copying.last.lock()).await.is_err() {
+                    tracing::warn!(model = %leader.model, "the pause does not wait for the copy of the optimizer's state");
+                }
+            };
             let ended = tokio::select! {
                 biased;
                 () = shutdown.cancelled() => return,
@@ -135,7 +150,15 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
                 }
                 leader.doing(format!("term {} paused: {why}", view.term));
                 tracing::warn!(model = %leader.model, term = view.term.0, %why, "the leader starts over");
-                let _asked = leader.hand_on(false).await;
+                let version = leader.context.services.groups.state(&leader.model).map(|state| state.borrow().version);
+                let progress = (view.term, version);
+                failures.take_if(|(at, _)| *at != progress);
+                let is_stuck = match why {
+                    TermError::Paused | TermError::Superseded | TermError::HandedOn { .. } => false,
+                    TermError::Unplaced => true,
+                    _ => failures.get_or_insert_with(|| (progress, FailedAttempts::new())).1.add(),
+                };
+                let _asked = leader.hand_on(if is_stuck { Occasion::Stuck } else { Occasion::Idle }).await;
             }
             tokio::time::sleep(RETRY).await;
             continue;
@@ -178,7 +201,7 @@ async fn run_term(
         leader.doing(wait);
         match timeout(BEAT, states.changed()).await {
             Ok(changed) => changed.map_err(|_closed| TermError::GroupClosed)?,
-            Err(_elapsed) => leader.hand_on(false).await?,
+            Err(_elapsed) => leader.hand_on(Occasion::Idle).await?,
         }
     }
 }
@@ -194,10 +217,13 @@ async fn run_job(
     if let Some(why) = obstacle(leader, state, &job.spec).await? {
         return Ok(Some(why));
     }
-    let mut loading = Box::pin(load_trainer(leader, state, job));
+    let mut loading = {
+        let (leader, state, job) = (leader.clone(), state.clone(), job.clone());
+        Task::spawn(async move { load_trainer(&leader, &state, &job).await })
+    };
     // Merging the previous job's adapters and storing the result takes as long as importing a model.
     // Servers sample from those weights already, so episodes run meanwhile.
-    let trainer = if base_is_new(state, job) { None } else { Some(loading.as_mut().await?) };
+    let trainer = if base_is_new(state, job) { None } else { Some((&mut loading).await?) };
     let run = JobRun::start(leader, term, state, job.clone(), trainer).await?;
     Box::pin(run.run(intake, loading)).await.map(|()| None)
 }
@@ -218,6 +244,10 @@ struct JobRun<'a> {
     base_is_new: bool,
     /// Whether a step has changed the optimizer's state since it was last saved.
     state_has_changed: bool,
+    /// The last step of this run that has changed the optimizer's state.
+    changed_at: Option<PolicyVersion>,
+    /// The servers that did not take a step's weights in time.
+    passed_over: Mutex<BTreeSet<NodeId>>,
     warnings: StepWarnings,
     /// The ledger's counts when the last step was proposed.
     logged_counts: LedgerCounts,
@@ -250,8 +280,7 @@ enum Attempt {
 /// A batch that waits for its transcripts, its teacher, its images or its masks.
 struct Preparing {
     batch: TrainingBatch,
-    /// Never locked: the lock makes the run of a job one that threads may share.
-    samples: Mutex<PendingSamples>,
+    samples: Task<Result<PreparedSamples, TaskReadError>>,
     /// Whether only the masks are missing.
     is_replaying: bool,
     collect_ms: u64,
@@ -290,6 +319,7 @@ impl<'a> JobRun<'a> {
             .map(|ModelShape { vocab_size, context_len, .. }| ModelLimits { vocab_size, context_len })
             .unwrap_or_default();
         leader.begin_with_volunteers(state, &job).await?;
+        leader.read_costs(state, job.job).await?;
         leader.clear_stored_settled().await?;
         let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
@@ -313,6 +343,8 @@ impl<'a> JobRun<'a> {
             state: state.clone(),
             published: None,
             state_has_changed: false,
+            changed_at: None,
+            passed_over: Mutex::default(),
             base_is_new,
             warnings: StepWarnings::new(run_spec.trainer.mismatch_kl_alarm),
             logged_counts: LedgerCounts::default(),
@@ -332,9 +364,16 @@ impl<'a> JobRun<'a> {
         // Acknowledged rollouts lie on `replication` holders (I4), so the list is complete without the former leader,
         // which may have been killed a moment ago and still count as alive. Rollouts that lie on it alone are listed
         // when it is quiet.
-        *leader.announced.lock() = Instant::now();
-        run.intake.list(run.job.job, usize::from(run.job.spec.replication).saturating_sub(1));
+        run.list(usize::from(run.job.spec.replication).saturating_sub(1));
         Ok(run)
+    }
+
+    /// See [`Intake::list`].
+    fn list(&mut self, unheard_max: usize) {
+        *self.leader.announced.lock() = Instant::now();
+        if let Some(usable) = self.leader.with_ledger(|l| l.usable_rollouts()) {
+            self.intake.list(self.job.job, usable, unheard_max);
+        }
     }
 
     /// Takes announcements and fetched rollouts.
@@ -384,14 +423,15 @@ impl<'a> JobRun<'a> {
     async fn run(
         mut self,
         announcements: &mut mpsc::Receiver<RolloutAnnouncement>,
-        mut loading: impl Future<Output = Result<LoadedTrainer, TermError>> + Unpin,
+        mut loading: Task<Result<LoadedTrainer, TermError>>,
     ) -> Result<(), TermError> {
         let mut beat = tokio::time::interval(BEAT);
         beat.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut announced = Vec::with_capacity(INTAKE_BATCH);
         let mut states = self.leader.context.services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?;
         let job = self.job.job;
-        let mut partners = pin!(partners::watch(self.leader, self.job.clone()));
+        let _partners = Task::spawn(partners::watch(self.leader.clone(), self.job.clone()));
+        let mut pauses = self.leader.context.services.pause.receiver();
         loop {
             if let ControlFlow::Break(()) = self.advance().await? {
                 return Ok(());
@@ -404,7 +444,7 @@ impl<'a> JobRun<'a> {
             };
             let prepared = async {
                 match &mut self.preparing {
-                    Some(preparing) => preparing.samples.get_mut().await,
+                    Some(preparing) => (&mut preparing.samples).await,
                     None => std::future::pending().await,
                 }
             };
@@ -420,7 +460,7 @@ impl<'a> JobRun<'a> {
                                 stepped.report.grammar = replayed.figures.clone();
                             }
                             self.commit(training, stepped).await?;
-                            self.leader.hand_on(true).await?;
+                            self.hand_on(Occasion::Committed(&self.leader.step_costs())).await?;
                         }
                         Err(why) => self.on_failed(training, why)?,
                     }
@@ -439,7 +479,7 @@ impl<'a> JobRun<'a> {
                 heard = self.pending_scores.heard() => self.pending_scores.on_heard(self.leader, &self.spec, heard),
                 () = self.leader.progress.notified() => {}
                 () = is_over(&mut states, job) => {}
-                () = &mut partners => {}
+                Ok(()) = pauses.changed() => self.hand_on(Occasion::Idle).await?,
                 _ = beat.tick() => self.on_beat().await?,
             }
         }
@@ -468,10 +508,33 @@ impl<'a> JobRun<'a> {
             return Err(TermError::TrainerFails(ComputeError::NotBuilt(cause)));
         }
         if self.training.is_none() && self.leader.announced.lock().elapsed() > QUIET {
-            *self.leader.announced.lock() = Instant::now();
-            self.intake.list(self.job.job, 0);
+            self.list(0);
         }
-        if self.training.is_none() { self.leader.hand_on(false).await } else { Ok(()) }
+        self.hand_on(Occasion::Idle).await
+    }
+
+    /// Between two steps, ends the run if another node should lead or this one pauses. The optimizer's state is copied
+    /// first, so that training goes on as if nothing had happened.
+    async fn hand_on(&mut self, occasion: Occasion<'_>) -> Result<(), TermError> {
+        let services = &self.leader.context.services;
+        if self.training.is_some() {
+            return Ok(());
+        }
+        services.groups.await_successor(&self.leader.model, occasion).await;
+        let successor = self.leader.successor(occasion);
+        let Some(next) = successor.or(services.pause.get().map(|_| services.node())) else { return Ok(()) };
+        let state = services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?.get();
+        let kept = state.optimizer_state.as_ref().map(|(version, _)| *version);
+        if self.spec.optimizer_state_every > 0
+            && kept < self.changed_at
+            && let Some(trainer) = self.trainer.take()
+        {
+            Box::pin(self.leader.copy_last_state(self.term, &state, trainer, next)).await;
+        }
+        Err(match self.leader.successor(occasion).or(successor) {
+            Some(to) => self.leader.hand_to(to).await,
+            None => TermError::Paused,
+        })
     }
 
     /// Begins all that can begin: a step, the end of an evaluation, the end of the job.
@@ -546,7 +609,7 @@ impl<'a> JobRun<'a> {
         let Some((batch, samples)) = self.source.take_batch(self.leader) else { return };
         let Some(samples) = samples else { return self.train(batch, None, Attempt::First, (collect_ms, since)) };
         self.preparing =
-            Some(Preparing { batch, samples: Mutex::new(samples), is_replaying: false, collect_ms, since });
+            Some(Preparing { batch, samples: Task::spawn(samples), is_replaying: false, collect_ms, since });
     }
 
     /// Hands a batch to the trainer. One with grammars comes here a second time, once these are replayed.
@@ -574,7 +637,7 @@ impl<'a> JobRun<'a> {
             let masked = self.replayer.clone().replay(samples).map(|(samples, replayed)| {
                 Ok(PreparedSamples { samples: Some(samples), replayed, ..prepared.unwrap_or_default() })
             });
-            let samples = Mutex::new(masked.boxed());
+            let samples = Task::spawn(masked);
             self.preparing = Some(Preparing { batch, samples, is_replaying: true, collect_ms, since });
             return;
         }
