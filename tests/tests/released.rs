@@ -123,7 +123,7 @@ fn merge(into: &mut Value, more: Value) {
 #[test]
 fn every_route_and_field_is_there() -> anyhow::Result<()> {
     let now = read_json(&repository().join("docs/openapi.json"))?;
-    for commit in ["794d224", "951351b", "3b7d51c", "87e6bf3"] {
+    for commit in ["794d224", "951351b", "3b7d51c", "87e6bf3", "9d5812c"] {
         let then = read_json(&release().with_file_name(commit).join("openapi.json"))?;
         let mut gone = lacks(&flattened(&then, &then), &flattened(&now, &now), commit);
         // The documents allowed a string as an export's version, which no release ever sent.
@@ -333,7 +333,7 @@ fn before_entry(index: u64) -> impl Fn(&str, &[u8]) -> bool {
 fn the_flags_of_later_releases_are_taken() -> anyhow::Result<()> {
     let binary = starling_binary()?;
     let mut tried = std::collections::BTreeSet::new();
-    for commit in ["951351b", "3b7d51c", "87e6bf3"] {
+    for commit in ["951351b", "3b7d51c", "87e6bf3", "9d5812c"] {
         let commands = read_json(&release().with_file_name(commit).join("commands.json"))?;
         for (command, flags) in commands.as_object().context("commands")? {
             for (flag, takes_value) in flags.as_object().context("flags")? {
@@ -390,12 +390,14 @@ async fn nodes_of_later_releases_train_on_their_stored_rollouts_and_take_their_j
         }
         mesh.add("kept", Role::Server).await?;
         mesh.reach(2, LIMIT).await?;
-        // Release 0.4.0 has the store format of 0.3.0, so its job files go to this node too.
-        let of_same_format = (format == 8).then(|| fs::read_dir(files.with_file_name("87e6bf3").join("jobs")));
-        for file in fs::read_dir(files.join("jobs"))?.chain(of_same_format.transpose()?.into_iter().flatten()) {
-            let job = file?.path().display().to_string();
-            if job.ends_with(".toml") {
-                mesh[0].cli_json(&["job", "submit", &job]).await?;
+        // Releases 0.4.0 and 0.5.0 have the store format of 0.3.0, so their job files go to this node too.
+        let releases = if format == 8 { vec![commit, "87e6bf3", "9d5812c"] } else { vec![commit] };
+        for release in releases {
+            for file in fs::read_dir(files.with_file_name(release).join("jobs"))? {
+                let job = file?.path().display().to_string();
+                if job.ends_with(".toml") {
+                    mesh[0].cli_json(&["job", "submit", &job]).await?;
+                }
             }
         }
         mesh.stop_all().await?;
