@@ -4,7 +4,13 @@ cores() { nproc 2>/dev/null || getconf _NPROCESSORS_ONLN; }
 
 # The memory in MiB, or the limit of the container if that is lower.
 memory_mib() {
-  local bytes=$(($(getconf _PHYS_PAGES) * $(getconf PAGE_SIZE))) file limit
+  local bytes file limit
+  if [ "$(uname)" = Darwin ]; then
+    # A Mac's getconf does not know _PHYS_PAGES.
+    bytes="$(sysctl -n hw.memsize)"
+  else
+    bytes=$(($(getconf _PHYS_PAGES) * $(getconf PAGE_SIZE)))
+  fi
   for file in /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes; do
     limit="$(cat "$file" 2>/dev/null)" || continue
     if [[ $limit =~ ^[0-9]+$ ]] && [ "$limit" -lt "$bytes" ]; then bytes="$limit"; fi
