@@ -13,15 +13,15 @@ HOURS ?= 2
 SEED ?= 1
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build demo dist packages image openapi reference site check test conformance environments acceptance soak cuda-check bench verify audit fmt setup
+.PHONY: help build demo dist packages image openapi reference site check test test-all conformance environments acceptance soak cuda-check bench verify audit fmt setup
 
 help:
 	@echo "make build    compile everything"
 	@echo "make demo     compile the program alone; then five processes train, lose their leader and recover"
 	@echo "make packages a Python wheel, an archive and a .deb, in target/packages (PLATFORM=windows-x86_64: for another system)"
 	@echo "make image    an OCI image, in target/packages"
-	@echo "make check    the quick tests, which need no mesh of processes and no Python environment"
-	@echo "make test     the tests that CI runs, and a list of those that it skipped"
+	@echo "make test     the quick tests, which need only what the build needs"
+	@echo "make test-all all tests that CI runs, and a list of those that it skipped"
 	@echo "make conformance   usual SDKs, unmodified, against a mesh with a real model (ONLY=litellm: one of them)"
 	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (ONLY=mcp: one of them)"
 	@echo "make acceptance    both of them, and the other proofs that take too long for every change (ONLY=packages: one part)"
@@ -56,12 +56,15 @@ packages: dist
 image: packages
 	scripts/image.sh
 
-check: setup
-	scripts/check.sh
-
-test:
-	@scripts/setup.sh --test
+test: setup
 	scripts/test.sh
+
+check: test
+
+test-all:
+	@scripts/setup.sh --test-all
+	scripts/test.sh
+	scripts/test_rest.sh
 
 conformance: build
 	scripts/conformance.sh $(ONLY)

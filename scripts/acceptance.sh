@@ -12,12 +12,12 @@ all=(slow conformance environments notebook comparisons recipes babyai bfcl expo
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
 
-# The end-to-end tests of a module that `make test` leaves out.
+# The end-to-end tests of a module that `make test-all` leaves out.
 ignored() {
   cargo test --release --locked -p starling-tests --test integration -- --ignored --nocapture --test-threads=1 "$1::"
 }
 
-slow() { scripts/test.sh --slow; }
+slow() { scripts/test_rest.sh --slow; }
 conformance() { scripts/conformance.sh; }
 environments() { scripts/environments.sh; }
 notebook() {
@@ -195,7 +195,7 @@ image() { scripts/platforms.sh image; }
 tutorials() { make packages && python3 tests/python/tutorials.py "$target/packages"; }
 rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
 
-# The paths whose changes can change what a part proves beyond `make test`. Most parts run a whole node, but `make test`
+# The paths whose changes can change what a part proves beyond `make test-all`. Most parts run a whole node, but `make test-all`
 # covers that, so a part is not due for a change in code that it only passes through.
 subject() {
   local mesh=(protocol storage node/core node/swim node/transport node/compute)

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
-# setup.sh [--demo | --test]: checks that this machine can build Starling before anything is compiled, and provides RocksDB.
+# setup.sh [--demo | --test-all]: checks that this machine can build Starling before anything is compiled, and provides RocksDB.
 # As root it installs missing Debian packages, and otherwise it prints the command that does.
-# --demo also says how long the demo takes, and --test also checks the disk space that the tests need.
+# --demo also says how long the demo takes, and --test-all also checks the disk space and the Python that all tests need.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/machine.sh
@@ -102,8 +102,6 @@ check_disk() {
   free_mib="$(free_disk_mib "$target")"
   # An interrupted build goes on where it stopped.
   [ ! -d "$target/release" ] || used_mib="$(du -sm "$target/release" | cut -f1)"
-  # The cache of `make check` is of no use to other builds.
-  [ ! -d "$target/release/incremental" ] || used_mib=$((used_mib - $(du -sm "$target/release/incremental" | cut -f1)))
   [ $((free_mib + used_mib)) -ge "$needed_mib" ] ||
     refuse "expected $((needed_mib - used_mib)) MiB of free disk space for $target, found $free_mib MiB." \
       "Free some, or build on another disk: export CARGO_TARGET_DIR=DIRECTORY"
@@ -126,9 +124,11 @@ check_memory() {
 check_rust
 check_libclang_path
 check_packages
-if [ "${1:-}" = --test ]; then
+if [ "${1:-}" = --test-all ]; then
   [ -d "$target/venv" ] || check_disk $test_disk_mib
-  check_cache_disk
+  ! has_conda || check_cache_disk
+  python3 -c 'import sys; sys.exit(sys.version_info < (3, 10))' 2>/dev/null ||
+    refuse "expected Python 3.10 or newer for the SDKs' tests, found $(python3 --version 2>/dev/null || echo none). Run: sudo apt-get install -y python3-venv"
 fi
 if [ ! -e "$target/release/starling" ]; then
   check_disk $disk_mib

@@ -1,92 +1,57 @@
 #!/usr/bin/env bash
-# test.sh [--slow]: all tests but those of scripts/acceptance.sh, or only the slow ones that .config/nextest.toml lists.
-# With STARLING_TEST_VERIFY=1, scripts/verify.sh runs beside them.
-# The SDK tests run in virtual environments that this script makes, once, one a package.
+# The quick tests, which need only what the build needs. They link the libraries that `make demo` has compiled.
 set -euo pipefail
 cd "$(dirname "$0")/.."
-target="${CARGO_TARGET_DIR:-target}"
-mkdir -p "$target"
-target="$(cd "$target" && pwd)"
-
-# The tests start Python agents by the hundred, and a shim of pyenv or asdf nearly doubles the time of each start.
-if [[ "$(command -v python3)" == */shims/* ]]; then
-  PATH="$(dirname "$(python3 -c 'import sys; print(sys.executable)')"):$PATH"
-fi
-. scripts/environment.sh
 . scripts/test_runner.sh
-all=(--release --locked --workspace)
-# Cargo compiles while the tests' tools are downloaded.
-cargo test "${all[@]}" --no-run &
-compiling=$!
-trap 'kill $compiling 2>/dev/null || true' EXIT
-install_nextest
-environment "$target/venv" examples/agents/python/requirements.txt
-environment "$target/venv-anthropic" tests/python/requirements-anthropic.txt
-environment "$target/venv-tensorboard" tests/python/requirements-tensorboard.txt
-export STARLING_TEST_PYTHON="$target/venv/bin/python"
-export STARLING_TEST_PYTHON_TENSORBOARD="$target/venv-tensorboard/bin/python"
-export STARLING_TEST_PYTHON_ANTHROPIC="$target/venv-anthropic/bin/python"
-# vLLM and PyTorch on the CPU. Without them their tests are skipped, or fail with STARLING_TEST_SKIP=never.
-if engine_python="$(scripts/engine_cpu.sh)"; then
-  export STARLING_TEST_PYTHON_ENGINE="$engine_python"
-  trl_templates "$target/trl"
-else
-  echo "test: could not install vLLM and PyTorch" >&2
-fi
-# Real networks are cut inside network namespaces, where miniupnpd plays a home's router, and agents run in bubblewrap's
-# sandboxes. Without these programs such tests are skipped, or fail with STARLING_TEST_SKIP=never.
-# miniupnpd-nftables is the program alone, without a service.
-# The page of the mesh is tried in Chromium. For the doctor, QEMU plays an old processor, strace a slow disk, and OpenSSL
-# makes certificates. systemd-analyze checks the unit of `starling service`.
-packages=(nftables iproute2 bubblewrap miniupnpd-nftables chromium qemu-user strace openssl systemd)
-programs=(ip tc nft bwrap miniupnpd chromium qemu-x86_64 strace openssl systemd-analyze)
-if ! type -P "${programs[@]}" >/dev/null &&
-  command -v apt-get >/dev/null && [ "$(id -u)" -eq 0 ]; then
-  { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${packages[@]}"; } >/dev/null ||
-    echo "test: could not install ${packages[*]}" >&2
-fi
-# promtool alone, without Prometheus' service.
-promtool="$target/prometheus/usr/bin/promtool"
-if [ ! -x "$promtool" ] && command -v apt-get >/dev/null; then
-  (cd "$target" && { apt-get download -qq prometheus || { apt-get update -qq && apt-get download -qq prometheus; }; } &&
-    dpkg -x prometheus_*.deb prometheus && rm prometheus_*.deb) ||
-    echo "test: could not get promtool" >&2
-fi
-[ ! -x "$promtool" ] || export STARLING_TEST_PROMTOOL="$promtool"
-# GPU code runs on a Vulkan driver that computes on the processor.
-. scripts/vulkan.sh
-vulkan "$target/vulkan"
-wait $compiling
-trap - EXIT
+failures="$target/quick-test-failures.log"
+: >"$failures"
+: >"$STARLING_TEST_SKIPPED"
 
-# Built here and now, and so what these sources say: what is edited while tests run changes nothing.
-cargo build "${all[@]}"
-export STARLING_TEST_BIN="$target/release"
-llama_cpp "$target" || echo "test: could not install llama.cpp" >&2
-failed=0
-if [ "${1:-}" = --slow ]; then
-  run_tests "${all[@]}" --ignore-default-filter -E 'not binary(apart) and not default()' || failed=1
-  finish $failed
-fi
-verifying=
-if [ -n "${STARLING_TEST_VERIFY:-}" ]; then
-  # Many tests wait more than they compute. At the lowest priority, the lints take only the CPU time that they leave.
-  RUSTC_WRAPPER="$STARLING_RUSTC_WRAPPER" nice -n 19 scripts/verify.sh >"$target/verify.log" 2>&1 &
-  verifying=$!
-fi
-# `apart` has no harness, so nextest cannot list it.
-run_tests "${all[@]}" -E 'not binary(apart)' || failed=1
-cargo test "${all[@]}" --test apart || failed=1
-cargo test "${all[@]}" --doc || failed=1
-# The planted bugs compile six crates again, so they run only if the checkers have changed since they last passed.
-if [ "$(scripts/checkers_checksum.sh)" != "$(cat simulations/tests/planted.sha256)" ]; then
-  scripts/acceptance.sh planted || failed=1
+# part NAME COMMAND...: runs the command, and keeps the end of its output if it fails.
+part() {
+  local log="$target/quick-test-$1.log" begun=$SECONDS
+  "${@:2}" 2>&1 | tee "$log" || {
+    echo "test: the part \`$1\` failed, and its whole output is in $log"
+    { grep -E '^error|FAILED|^(FAIL|ERROR):' "$log" || true; } | tail -n 20
+    tail -n 20 "$log"
+  } >>"$failures"
+  echo "test: the part \`$1\` took $((SECONDS - begun)) s"
+}
+
+# The simulator's own tests run every scenario on seed 1.
+simulate() {
+  printf '%s\n' calm split leader-isolated leader-deaf rolling-crashes blackout disk-lost witness quorum-lost dishonest |
+    xargs -n 1 -P "$(cores)" "$target/release/starling" sim --seeds 2
+}
+
+# python_tests NAME...: runs modules or classes of tests/python. If they hang, it prints where and ends them.
+python_tests() {
+  local main='import faulthandler, unittest; faulthandler.dump_traceback_later(900, exit=True); unittest.main(None)'
+  (cd tests/python && PATH="$target/release:$PATH" python3 -c "$main" "$@" </dev/null)
+}
+
+# Each list goes to cargo as a whole. Alone, `protocol` would get other features of its dependencies, and be compiled again.
+programs=()
+for program in "${quick_programs[@]}"; do programs+=(--package "${program%::*}" --test "${program#*::}"); done
+# In a first build, the test programs fill the cores while the program's last crates wait for each other.
+cargo build --release --locked --package starling-node --bin starling "${programs[@]}"
+
+cargo_tests() { cargo test --release --locked --no-fail-fast "$@" -- --quiet "${not_quick[@]/#/--skip=}"; }
+part unit cargo_tests --lib "${quick_libraries[@]/#/--package=}"
+part integration cargo_tests "${programs[@]}"
+part simulator simulate
+if python3 -c 'import sys; sys.exit(sys.version_info < (3, 9))' 2>/dev/null; then
+  # Both wait more than they compute, so they run side by side. Unlike a background job, a pipeline gets Ctrl-C.
+  part failover python_tests formulas.Failover >&2 | part python python_tests tools scores
 else
-  note_skipped 'the checkers are unchanged since this last passed' 'the planted bugs'
+  why='Python 3.9 or newer is missing. Run: sudo apt-get install -y python3'
+  note_skipped "$why" 'the tests with real nodes: tools.py, scores.py, and the failover in formulas.py'
+  [ "${STARLING_TEST_SKIP:-}" != never ] || echo "test: no test may be skipped, but $why" >>"$failures"
 fi
-if [ -n "$verifying" ]; then
-  wait "$verifying" || failed=1
-  grep -vE '^ *(Checking|Compiling) ' "$target/verify.log"
-fi
-note_skipped '`make acceptance` runs them' 'the tests marked #[ignore], the slow ones of .config/nextest.toml, and the limits of time that need an idle machine'
-finish $failed
+
+list_skipped
+cat "$failures"
+[ -s "$failures" ] || echo "test: passed in $((SECONDS / 60)) min $((SECONDS % 60)) s"
+echo "test: \`make test-all\` adds the other crates' tests, all scenarios of the simulator, real meshes with kills and cut networks,"
+echo "test: SDKs, real models, Vulkan, vLLM, PyTorch and llama.cpp. It downloads their tools, and some need root or conda."
+[ ! -s "$failures" ]

@@ -1,41 +1,36 @@
-# Sourced by test.sh and check.sh, with `target` set: how tests are compiled, run and reported.
+# Sourced by test.sh and test_rest.sh: which of them runs a test, and how tests are compiled and reported.
 . scripts/machine.sh
+target="${CARGO_TARGET_DIR:-target}"
+mkdir -p "$target"
+target="$(cd "$target" && pwd)"
+
+# test.sh runs the unit tests of these libraries and these test programs, and test_rest.sh runs exactly the others.
+quick_libraries=(starling-protocol starling-compute)
+quick_programs=(starling-{protocol,core,gateway,engine}::integration starling-storage::contract)
+# A test whose name contains one of these is left to test_rest.sh.
+not_quick=(
+  # They download models or templates.
+  smollm2:: real_tokenizers:: the_calls_of_every_template_of_trl
+  # They need a Vulkan driver.
+  _at_each_temperature_ the_generator_sees_the_same_distribution
+  # They take long.
+  learning:: adapters_are_merged_only_for_
+)
 
 # Cargo does not count RUSTC_WRAPPER among the inputs of a crate, so the tests reuse all that `make build` has compiled.
 export STARLING_RUSTC_WRAPPER="${RUSTC_WRAPPER:-}"
 export RUSTC_WRAPPER="$PWD/scripts/unoptimized_tests.sh"
 # Deadlines are there to end a test that hangs, not to measure this machine, so they are three times the usual.
 export STARLING_TEST_PATIENCE="${STARLING_TEST_PATIENCE:-3}"
-# A test with vLLM and PyTorch takes up to 4 GiB.
-export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(jobs_of 4096)}"
 export STARLING_TEST_SKIPPED="$target/skipped-tests.tsv"
-PATH="$PATH:$target/nextest/bin"
-
-# Installs cargo-nextest into the target directory, unless the user has it.
-install_nextest() {
-  command -v cargo-nextest >/dev/null && return
-  echo "setup: installing cargo-nextest"
-  conda_create "$target/nextest" cargo-nextest ||
-    RUSTC_WRAPPER= cargo install --locked --debug --root "$target/nextest" --version 0.9.143 cargo-nextest
-}
-
-# run_tests ARGUMENT...: runs `cargo nextest run` with the arguments, and then names the slowest tests.
-run_tests() {
-  local failed=0
-  : >"$STARLING_TEST_SKIPPED"
-  cargo nextest run "$@" 2>&1 | tee "$target/tests.log" || failed=1
-  echo "test: the slowest tests"
-  sed -n 's/^ *PASS \[ *\([0-9]*\)[.0-9]*s\] \(([ 0-9/]*) \)\?/  \1 s  /p' "$target/tests.log" | sort -rn | sed -n 1,15p
-  return $failed
-}
+# The tests start Python agents by the hundred, and a shim of pyenv or asdf nearly doubles the time of each start.
+if [[ "$(command -v python3)" == */shims/* ]] && python="$(python3 -c 'import sys; print(sys.executable)')"; then
+  PATH="$(dirname "$python"):$PATH"
+fi
 
 # note_skipped WHY WHAT
 note_skipped() { printf '%s\t%s\n' "$1" "$2" >>"$STARLING_TEST_SKIPPED"; }
 
-# finish STATUS: lists what was skipped, and exits.
-finish() {
+list_skipped() {
   sort -u "$STARLING_TEST_SKIPPED" | awk -F '\t' '$1 != why { why = $1; print "test: skipped, because " why } { print "  " $2 }'
-  # The output of a failed test is far above by now, where a log that keeps only its end would lose it.
-  [ "$1" -eq 0 ] || sed -n '/^ *Summary \[/,$p' "$target/tests.log" | grep -vE '^ *$|Z +INFO ' | tail -n 60
-  exit "$1"
 }

@@ -176,7 +176,7 @@ class Failover(Case):
     """
 
     def test_the_next_leader_trains_the_same_batch_to_the_same_weights_without_the_script(self):
-        quick = ["--election-timeout", "1s"]
+        quick = ["--election-timeout", "1s", "--device", "cpu"]
         servers = [Node(self, self.out / "server-0", "node", "run", *quick)]
         ticket = servers[0].command("ticket")["ticket"]
         servers += [Node(self, self.out / f"server-{number}", "join", ticket, "--role", "server", *quick) for number in (1, 2)]

@@ -1,6 +1,6 @@
 """Images through real nodes, vLLM and PyTorch, against transformers. It needs the engines' Python, and `starling` in PATH.
 
-`make test` runs `Tiny`, and `make acceptance ONLY="images browser"` the others.
+`make test-all` runs `Tiny`, and `make acceptance ONLY="images browser"` the others.
 """
 
 import base64

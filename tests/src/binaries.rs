@@ -44,7 +44,7 @@ pub fn python_anthropic() -> anyhow::Result<PathBuf> {
 fn interpreter(variable: &str, requirements: &str) -> anyhow::Result<PathBuf> {
     let Some(path) = std::env::var_os(variable).map(PathBuf::from) else {
         bail!(
-            "{variable}: expected a Python with {requirements} installed, it is not set (scripts/test.sh makes one and \
+            "{variable}: expected a Python with {requirements} installed, it is not set (`make test-all` makes one and \
              sets it)"
         );
     };

@@ -186,7 +186,7 @@ fn run_python(python: &Path, script: &str, arguments: &[&Path]) -> anyhow::Resul
 /// Trains a tiny model of `family` with the chat template `template` of the trl package.
 async fn train_family(family: &str, template: &str, trainer: &str) -> anyhow::Result<()> {
     let Some(python) = engine_python() else { return Ok(()) };
-    let templates = std::env::var("STARLING_TEST_TRL_TEMPLATES").context("scripts/test.sh sets the templates")?;
+    let templates = std::env::var("STARLING_TEST_TRL_TEMPLATES").context("scripts/test_rest.sh sets the templates")?;
     let mut mesh = on_engines(TestMesh::new(family)?, &python, "bf16");
     let (model, export) = (mesh.root().join("model"), mesh.root().join("export"));
     run_python(&python, "tiny_models.py", &[&model, family.as_ref(), "--context=2048".as_ref()])?;

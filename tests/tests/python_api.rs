@@ -1,4 +1,6 @@
 //! Training from Python: the wheel's package starts its own nodes and runs their episodes.
+//!
+//! `scripts/test.sh` runs `tools.py`, `scores.py` and the failover in `formulas.py`.
 
 use anyhow::{Context, ensure};
 use starling_tests::{patience, python, repository, starling_binary};
@@ -35,18 +37,8 @@ async fn a_python_script_trains_attaches_and_exports() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
-async fn reward_functions_get_whole_groups_and_scripts_hear_of_trouble() -> anyhow::Result<()> {
-    unittest("scores.py", &[]).await
-}
-
-#[tokio::test]
 async fn environments_train_and_every_episode_has_its_end() -> anyhow::Result<()> {
     unittest("episodes.py", &[]).await
-}
-
-#[tokio::test]
-async fn tools_run_as_in_trl_and_episodes_are_exported() -> anyhow::Result<()> {
-    unittest("tools.py", &[]).await
 }
 
 #[tokio::test]
@@ -131,11 +123,6 @@ async fn a_job_trains_with_its_own_loss_and_advantages() -> anyhow::Result<()> {
 #[tokio::test]
 async fn pools_get_their_staleness_and_trials_need_no_gradient() -> anyhow::Result<()> {
     unittest("pools.py", &["Defaults"]).await
-}
-
-#[tokio::test]
-async fn formulas_outlast_their_script_and_their_leader() -> anyhow::Result<()> {
-    unittest("formulas.py", &["Failover"]).await
 }
 
 #[tokio::test]
