@@ -140,7 +140,7 @@ pub struct JobStatus {
     pub failure: Option<String>,
 }
 
-/// The settings of a job that a model card names.
+/// The settings of a job that a model card names, or that a script needs.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JobSettings {
     /// Whether it trains on transcripts.
@@ -164,6 +164,9 @@ pub struct JobSettings {
     /// Its own formulas of the loss and of the advantages.
     #[serde(default)]
     pub formulas: Vec<PrintedFormula>,
+    /// Null if the job does not set it.
+    #[serde(default)]
+    pub straggler_timeout_s: Option<u32>,
 }
 
 /// A formula of a job, for people.
@@ -211,6 +214,7 @@ impl From<&JobState> for JobStatus {
                 datasets: job.spec.datasets.clone(),
                 warm_start: job.spec.warm_start,
                 formulas: PrintedFormula::all_of(&job.spec),
+                straggler_timeout_s: job.spec.straggler_timeout_s,
             }),
         }
     }

@@ -43,6 +43,10 @@ def printable(text: str) -> str:
     return _CONTROL.sub("?", text)
 
 
+def without_numbers(text: str) -> str:
+    return re.sub(r"[-\d.]+", "", text)
+
+
 def notify(message: str) -> None:
     # One write, so that the lines of threads do not mix.
     print(f"starling: {printable(message)}\n", end="", file=sys.stderr, flush=True)

@@ -4,20 +4,25 @@ from __future__ import annotations
 
 import os
 import time
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
 
-from ._calls import Calls
+from ._calls import Caller
 from ._episodes import Episodes
-from ._errors import Error, notify
+from ._errors import Error, Notices, notify
+from ._failures import FailurePolicy
 from ._metrics import Evaluation, Step, evaluation_of, step_of
-from ._node import PATIENCE_S, Node
+from ._node import PATIENCE_S, Node, Refused
 from ._progress import Progress
 from ._rewards import Rewards
 from ._solver import Solver
 
 _LOOK_EVERY_S = 0.2
+# Shorter waits are a part of every election.
+_WAIT_TOLD_AFTER_S = 4
+# A server that catches up may not know the job yet. After this time the job is gone, for example with its model.
+_UNLISTED_MAX_S = 120
 
 
 class Job:
@@ -32,8 +37,10 @@ class Job:
     warm_start: Job | None
     """The supervised job that runs first, if there is one."""
 
-    def __init__(self, node: Node, job: str, solver: Solver | None) -> None:
+    def __init__(self, node: Node, job: str, solver: Solver | None, policy: FailurePolicy | None = None) -> None:
         self.id = job
+        self.model = ""
+        self._policy = policy or FailurePolicy()
         self._node, self._solver = node, solver
         entry = self._entry()
         self.name = entry["name"]
@@ -48,10 +55,10 @@ class Job:
 
     def __iter__(self) -> Iterator[Step]:
         """Yields the steps that this object has not yielded yet. Leaving the loop pauses this process's episodes, not the job."""
-        calls, episodes, progress, solver = Calls(), None, None, self._solver
-        entry = self._entry()
+        caller, episodes, progress, solver = Caller(), None, None, self._solver
+        entry = self._entry(evaluations=False)
         try:
-            if self.warm_start is not None and self.warm_start._entry()["end"] is None:
+            if self.warm_start is not None and self.warm_start._entry(evaluations=False)["end"] is None:
                 notify(f"job {self.name} begins after its warm start, whose steps `job.warm_start` yields")
                 self.warm_start.wait()
             if entry["end"] is None or entry["steps"] > self._yielded.number:
@@ -60,7 +67,7 @@ class Job:
                 if isinstance(solver, Rewards):
                     solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
                 if episodes is None and solver is not None and entry["end"] is None:
-                    episodes = Episodes(self._node, self.id, solver, calls)
+                    episodes = Episodes(self._node, entry, solver, caller, self._policy)
                 if entry["steps"] > self._yielded.number:
                     for summary, flat in self._steps_after(self._yielded.version):
                         self._yielded = step_of(self._yielded.number + 1, summary, flat)
@@ -73,11 +80,13 @@ class Job:
                     if progress is not None:
                         progress.finish()
                     return
-                calls.serve(_LOOK_EVERY_S)
-                entry = self._entry()
+                caller.serve(_LOOK_EVERY_S)
+                entry = self._entry(evaluations=False, pause=caller.serve)
         finally:
             if progress is not None:
                 progress.close()
+            if any(self.retries.values()):
+                notify("retries so far: {error} after an error, and {timeout} after a timeout".format(**self.retries))
             if entry["end"] is None and not self._is_stopped:
                 notify(f"job {self.name} is not over. {how_to_go_on(self._node, self.id)}")
             if episodes is not None:
@@ -94,6 +103,11 @@ class Job:
         if self._entry()["end"] is None:
             self._node.command("job", "stop", self.id)
         self._is_stopped = True
+
+    @property
+    def retries(self) -> dict[str, int]:
+        """How often this object has retried an episode or a group after an `"error"`, and after a `"timeout"`."""
+        return dict(self._policy.retries)
 
     @property
     def evaluations(self) -> list[Evaluation]:
@@ -149,18 +163,47 @@ class Job:
         return f"{self.model}@{version}"
 
     def _steps_after(self, version: int) -> list[tuple[dict[str, Any], dict[str, float]]]:
-        listed = self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}&flat=true")
-        return [(step, flat) for step, flat in zip(listed["steps"], listed.get("flat_metrics", [])) if step["job"] == self.id]
+        while True:
+            try:
+                listed = self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}&flat=true")
+                return [(step, flat) for step, flat in zip(listed["steps"], listed.get("flat_metrics", [])) if step["job"] == self.id]
+            except Refused as error:
+                if error.status != 503:
+                    raise
+                notify(f"job {self.id[:8]} waits for its steps: {error}")
+                # This raises if there is nothing to wait for.
+                self._entry(evaluations=False)
 
-    def _entry(self) -> dict[str, Any]:
-        """A node that has just started, or whose model elects a leader, does not list the job for a while."""
-        deadline = time.monotonic() + PATIENCE_S
-        while time.monotonic() < deadline:
-            for entry in listed_jobs(self._node):
-                if entry["job"] == self.id:
-                    return entry
-            time.sleep(_LOOK_EVERY_S)
-        raise Error(f"the node on {self._node.data} has not listed job {self.id} for {PATIENCE_S} s: see `starling status`")
+    def _entry(self, evaluations: bool = True, pause: Callable[[float], None] = time.sleep) -> dict[str, Any]:
+        """Waits for as long as the node or the model's servers are away, since a machine may be off for a night."""
+        notices = Notices()
+        begun = explained = time.monotonic()
+        while True:
+            try:
+                for entry in self._jobs(evaluations):
+                    if entry["job"] == self.id and "submitted" in entry:
+                        return entry
+                cause = self._missing_server()
+            except Refused as error:
+                if error.status != 503 or (self._node.has_died() and time.monotonic() - begun > PATIENCE_S):
+                    raise
+                cause = f"its node: {error}"
+            if cause is not None:
+                explained = time.monotonic()
+                if explained - begun >= _WAIT_TOLD_AFTER_S:
+                    notices.add(f"job {self.id[:8]} waits for {cause}")
+            elif time.monotonic() - explained > _UNLISTED_MAX_S:
+                raise Error(f"the node on {self._node.data} has not listed job {self.id} for {_UNLISTED_MAX_S} s: see `starling status`")
+            pause(_LOOK_EVERY_S)
+
+    def _missing_server(self) -> str | None:
+        jobs = self._jobs(evaluations=False)
+        missing = [entry for entry in jobs if "error" in entry and (entry["model"] == self.model or entry["job"] == self.id)]
+        return f"a server of {missing[0]['model']}: {missing[0]['error']}" if missing else None
+
+    def _jobs(self, evaluations: bool) -> list[dict[str, Any]]:
+        query = f"?progress_of={self.model}" if self.model and not evaluations else ""
+        return self._node.request(f"/starling/v1/jobs{query}", timeout_s=PATIENCE_S)["jobs"]
 
 
 def listed_jobs(node: Node) -> list[dict[str, Any]]:

@@ -1,7 +1,8 @@
 """Gives episodes back to the node, also those of a Python process that was killed.
 
 A node keeps a silent episode open for 15 minutes. So a process locks a file in the node's data directory before it leases
-anything, and leases under that file's name. Any other process aborts the episodes of the names that have no lock.
+anything, and leases under that file's name. The node aborts the episodes of the names that have no lock. Nodes of
+release 0.5.0 do not, so every other script does it too.
 """
 
 from __future__ import annotations

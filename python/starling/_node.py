@@ -121,6 +121,10 @@ class Node:
                 raise Error(f"`starling {' '.join(arguments)}` exited with {process.returncode}") from None
             raise explain(failure)
 
+    def has_died(self) -> bool:
+        """Whether this process started the node and it has ended, so that probably nobody will start it again."""
+        return self.data in _processes and _processes[self.data].poll() is not None
+
     def _answers(self) -> bool:
         try:
             version = self.request("/starling/v1/status", timeout_s=PATIENCE_S)["version"]
@@ -150,11 +154,13 @@ class Node:
                 raise Error(f"the node on {self.data} did not start:\n{log.read_bytes()[offset:][-2000:].decode(errors='replace')}")
             time.sleep(0.05)
         _started[self.data] = list(options)
+        _processes[self.data] = process
         notify(f"started a node that ends with this process; its log is {log}")
 
 
-# The options of the nodes that this process started.
+# The options and the processes of the nodes that this process started.
 _started: dict[Path, list[str]] = {}
+_processes: dict[Path, subprocess.Popen[bytes]] = {}
 
 
 def _stop(process: subprocess.Popen[bytes], parent: int) -> None:

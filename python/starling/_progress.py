@@ -5,17 +5,18 @@ from __future__ import annotations
 import collections
 import contextlib
 import datetime
+import itertools
 import math
-import re
 import threading
 import time
 from typing import Any
 
-from ._errors import notify
+from ._errors import notify, without_numbers
 from ._metrics import Step, step_of, with_ends
 from ._node import Node, Refused
 
-_LOOK_EVERY_S = 1
+# A status has all evaluations, so it grows with the job's age.
+_LOOK_EVERY_S = 5
 _ANSWER_TIME_MAX_S = 5
 # A line with other words comes after the first pause, and one with only other numbers after the second.
 _NEWS_AFTER_S, _REPEAT_AFTER_S = 5, 30
@@ -51,7 +52,8 @@ class Progress:
         self._closed.set()
 
     def _run(self) -> None:
-        while not self._closed.wait(_LOOK_EVERY_S):
+        pauses = itertools.chain([1], itertools.repeat(_LOOK_EVERY_S))
+        while not self._closed.wait(next(pauses)):
             try:
                 status = self._get("status")
                 self._tell_waits(status["waits"])
@@ -63,7 +65,7 @@ class Progress:
             except Refused as error:
                 doing = [str(error)]
             line = "; ".join(filter(None, [self._line(), *doing]))
-            words = _words(line)
+            words = without_numbers(line)
             pause = _REPEAT_AFTER_S if words in self._told else _NEWS_AFTER_S
             if time.monotonic() - self._told_at >= pause and not self._closed.is_set():
                 notify(line)
@@ -74,7 +76,8 @@ class Progress:
         return self._node.request(f"/starling/v1/{route}", timeout_s=_ANSWER_TIME_MAX_S)
 
     def _has_ended(self) -> bool:
-        return any(job["job"] == self._entry["job"] and job.get("end") for job in self._get("jobs")["jobs"])
+        jobs = self._get(f"jobs?progress_of={self._entry['model']}")["jobs"]
+        return any(job["job"] == self._entry["job"] and job.get("end") for job in jobs)
 
     def _read_steps(self) -> None:
         listed = self._get(f"steps/{self._entry['model']}?from={self._last.version + 1}&flat=true")
@@ -86,7 +89,7 @@ class Progress:
                     notify(f"step {self._last.number}: {'; '.join(notices)}")
 
     def _tell_waits(self, waits: list[dict[str, Any]]) -> None:
-        current = {_words(wait["text"]): wait for wait in waits if wait["reason"] not in _USUAL_WAITS}
+        current = {without_numbers(wait["text"]): wait for wait in waits if wait["reason"] not in _USUAL_WAITS}
         self._waits = {key: self._waits.get(key, time.monotonic() + _WAIT_TOLD_AFTER_S) for key in current}
         for key, wait in current.items():
             if self._waits[key] <= time.monotonic():
@@ -118,7 +121,3 @@ class Progress:
             left = max(times[-1] - times[0], 0) / (len(times) - 1) * (steps - step.number)
             parts.append(f"about {datetime.timedelta(seconds=round(min(left, 1e9)))} left")
         return ", ".join(parts)
-
-
-def _words(text: str) -> str:
-    return re.sub(r"[-\d.]+", "", text)

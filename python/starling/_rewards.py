@@ -49,18 +49,21 @@ class Rewards:
         weights: Sequence[float] | None,
         concurrency: int,
         tool_use: ToolUse | None = None,
+        retries_errors: bool = False,
     ) -> None:
         listed = list(functions) if isinstance(functions, (list, tuple)) else [functions]
         weights = [1.0] * len(listed) if weights is None else weights
         if len(weights) != len(listed):
             raise ValueError(f"reward_weights: expected one for each of {len(listed)} reward functions, got {len(weights)}")
         self._functions: list[_Function] = []
+        # An exception that is to be retried must not pass for a sign that the function takes no groups.
+        takes_groups = True if retries_errors else None
         for index, (function, weight) in enumerate(zip(listed, weights)):
             if not callable(function):
                 raise TypeError(f"reward: expected a function or a list of functions, got {function!r:.80}")
             name = _name(function)
             is_taken = any(other.name == name for other in self._functions)
-            self._functions.append(_Function(f"{name}_{index}" if is_taken else name, function, weight))
+            self._functions.append(_Function(f"{name}_{index}" if is_taken else name, function, weight, takes_groups))
         self._tool_use = tool_use
         self._rewarding_classes = tool_use.rewarding_classes() if tool_use else []
         # The part of transformers' `TrainerState` that schedules of rewards read.
@@ -77,7 +80,7 @@ class Rewards:
 
     def _solve(self, node: Node, calls: Calls, episodes: list[Episode], after_scoring: contextlib.ExitStack) -> list[Any]:
         def sample(episode: Episode) -> Completion:
-            with self._sampling:
+            with calls.slot(self._sampling):
                 if self._tool_use:
                     return self._tool_use.complete(node, calls, episode, after_scoring)
                 return complete(node, episode, self._notices)
@@ -149,7 +152,7 @@ class Rewards:
         arguments.update(trainer_state=self.state, log_metric=logged.__setitem__, log_extra=lambda column, values: None)
         if completions[0].environment is not None:
             arguments["environments"] = [completion.environment for completion in completions]
-        with self._scoring:
+        with calls.slot(self._scoring):
             result = call_of_user(calls, f"the reward function {function.name}", functools.partial(function.call, **arguments))
         return [_Score(reward, logged) for reward in _rewards(function.name, result, len(completions))]
 

@@ -23,8 +23,8 @@ _TUNABLE = ("algorithm", "collection", "draw_by_difficulty", "group_size", "grou
 _TUNABLE_FORMULAS = tuple(INPUTS)
 # Evaluations sample with the job's `sampling` too.
 _OF_SCORES = ("reward", "reward_weights", "agent", "environment", "episode", "judges", "heldout", "test", "evaluate", "sampling", "seed")
-# They change no result, and may differ when a study goes on.
-_OF_MACHINE = ("concurrency", "data", "node_options")
+# They say how this machine runs episodes, and may differ when a study goes on.
+_OF_MACHINE = ("concurrency", "episode_timeout", "max_error_rate", "data", "node_options")
 # Dynamic sampling spends up to four more steps' worth of episodes on a step.
 _REPLACING_FACTOR = 5
 

@@ -83,9 +83,13 @@ class ToolUse:
         observation = call_of_user(calls, f"{pool.kind.__name__}.reset", functools.partial(_reset, environment, row))
         loop = _ScriptLoop(self, calls, _tools_by_name([*self._functions.values(), *Tool.of_methods(environment)]))
         completion = self._converse(node, episode, _with_observation(prompt, observation), loop, environment)
-        # An abandoned call may still change its environment.
-        if not loop.has_abandoned_call:
-            after_scoring.callback(pool.idle.put, environment)
+
+        def reuse() -> None:
+            # An abandoned call may still change its environment.
+            if not loop.has_abandoned_call and not calls.is_closed:
+                pool.idle.put(environment)
+
+        after_scoring.callback(reuse)
         return completion
 
     def _converse(self, node: Node, episode: Episode, prompt: list[Any], loop: _ToolLoop, environment: Any) -> Completion:
@@ -106,6 +110,7 @@ class _ScriptLoop(_ToolLoop):
         def watched() -> None:
             notice = f"the tool `{name}` has blocked all episodes for {_SLOW_TOOL_S} s; if your tools are thread-safe, set `tool_timeout`"
             timer = threading.Timer(_SLOW_TOOL_S, self._notices.add, [notice])
+            timer.daemon = True
             timer.start()
             try:
                 call()

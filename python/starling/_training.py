@@ -14,6 +14,7 @@ from typing import Any
 
 from ._agent import Environment, _environment_agent
 from ._errors import EpisodeError, Error, notify
+from ._failures import FailurePolicy
 from ._formulas import with_formulas
 from ._job import Job, how_to_go_on, listed_jobs
 from ._job_file import JobFiles, TaskSet, model_table, teacher_table
@@ -32,7 +33,7 @@ _JOB_KNOWN_WITHIN_S = 10
 _TOOLS_NEED_REWARD = "with tools, expected `reward`, or an `environment_factory` whose class has `get_reward`, got neither"
 # The arguments of `train` and `attach` that say how this process runs episodes. They are not a part of the job.
 TOOL_ARGUMENTS = ("tools", "environment_factory", "max_tool_calling_iterations", "tool_timeout")
-SOLVER_ARGUMENTS = ("reward", "reward_weights", "agent", "environment", "concurrency", *TOOL_ARGUMENTS)
+SOLVER_ARGUMENTS = ("reward", "reward_weights", "agent", "environment", "concurrency", "episode_timeout", "max_error_rate", *TOOL_ARGUMENTS)
 
 
 def train(
@@ -54,6 +55,8 @@ def train(
     loss: Formula | None = None,
     advantage: Formula | None = None,
     concurrency: int = 32,
+    episode_timeout: float | None = None,
+    max_error_rate: float = 0,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
     **keys: Unpack[JobSettings],
@@ -82,10 +85,14 @@ def train(
             It is called once, to record a formula. The formula's lines as a dict work too.
         advantage: The same for the advantage of each episode of a group, from `reward`, `length`, `truncated` and `metric`.
         concurrency: The most episodes of an agent, or completions, that run at once.
+        episode_timeout: The seconds after which an episode is abandoned and retried, not counting its waits for the model.
+            With it, ordinary reward functions and tools do not run on the main thread.
+        max_error_rate: The share of recent episodes, such as 0.05, that may fail and be retried before `EpisodeError` is raised.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: The job's other settings, such as `group_size=4` or `trainer={"lora": {"rank": 16}}`.
     """
+    policy = FailurePolicy(episode_timeout, max_error_rate)
     agent = _agent_of(agent, environment, reward)
     tool_use = _tool_use(tools, environment_factory, max_tool_calling_iterations, tool_timeout, agent)
     if tasks is None and callable(environment_factory):
@@ -99,7 +106,7 @@ def train(
         raise TypeError("expected `tasks`, or `transcripts` without a reward, an agent or an environment")
     if tasks is not None and not has_reward and teacher is None:
         raise TypeError("expected `reward`, `agent`, `environment` or `teacher`, got none of them")
-    solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency, tool_use)
+    solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency, tool_use, policy)
     table = model_table(model)
     settings = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
     settings.update(loss=loss, advantage=advantage)
@@ -115,7 +122,7 @@ def train(
         notify(remark)
     if "path" in table and not report["created"]:
         notify(f"the mesh already has {report['model']}, so the job continues from its weights there")
-    return Job(node, report["job"], solver)
+    return Job(node, report["job"], solver, policy)
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -175,6 +182,8 @@ def attach(
     max_tool_calling_iterations: int | None = None,
     tool_timeout: float | None = None,
     concurrency: int = 32,
+    episode_timeout: float | None = None,
+    max_error_rate: float = 0,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
 ) -> Job:
@@ -183,9 +192,10 @@ def attach(
     Without `reward`, `agent` or `environment`, iterating only watches the episodes of other clients. `reward=[]` samples completions
     for a job that learns from its teacher only.
     """
+    policy = FailurePolicy(episode_timeout, max_error_rate)
     agent = _agent_of(agent, environment, reward)
     tool_use = _tool_use(tools, environment_factory, max_tool_calling_iterations, tool_timeout, agent)
-    solver = _solver(reward, reward_weights, agent, concurrency, tool_use)
+    solver = _solver(reward, reward_weights, agent, concurrency, tool_use, policy)
     if isinstance(job, Job):
         data, job = data or job._node.data, job.id
     node = Node(data, node_options)
@@ -195,7 +205,7 @@ def attach(
         named = [entry for entry in jobs if entry["name"] == job]
         found = named[-1:] or [entry for entry in jobs if entry["job"].startswith(job)]
         if len(found) == 1:
-            return Job(node, found[0]["job"], solver)
+            return Job(node, found[0]["job"], solver, policy)
         if found or time.monotonic() > deadline:
             known = ", ".join(f"{entry['name']} ({entry['job'][:8]})" for entry in jobs[-10:]) or "none"
             raise Error(f"job: expected the name or id of one job on {node.data}, got {job!r}; the newest jobs are: {known}")
@@ -239,6 +249,7 @@ def _solver(
     agent: Agent | None,
     concurrency: int,
     tool_use: ToolUse | None,
+    policy: FailurePolicy,
 ) -> Solver | None:
     if concurrency < 1:
         raise ValueError(f"concurrency: expected at least 1, got {concurrency}")
@@ -247,7 +258,7 @@ def _solver(
             raise TypeError(_TOOLS_NEED_REWARD)
         reward = []
     if agent is None:
-        return None if reward is None else Rewards(reward, weights, concurrency, tool_use)
+        return None if reward is None else Rewards(reward, weights, concurrency, tool_use, policy.error_rate_max > 0)
     if reward is not None or weights is not None:
         raise TypeError("expected either `agent` or `reward` with its weights, got both")
     if not callable(agent):

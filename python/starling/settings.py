@@ -447,6 +447,8 @@ class _EpisodeArguments(TypedDict, total=False):
     max_tool_calling_iterations: Optional[int]
     tool_timeout: Optional[float]
     concurrency: int
+    episode_timeout: Optional[float]
+    max_error_rate: float
     loss: Optional[Formula]
     advantage: Optional[Formula]
 

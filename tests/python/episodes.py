@@ -192,7 +192,7 @@ class Ends(Case):
             signs.setdefault(lease["api_key"], threading.Event()).set()
 
         signs = {}
-        with mock.patch.object(_episodes, "_KEEP_ALIVE_EVERY_S", 0.05), mock.patch.object(_episodes.Episodes, "_is_open", note):
+        with mock.patch.object(_episodes, "_KEEP_ALIVE_EVERY_S", 0.05), mock.patch.object(_episodes.Episodes, "_open_state", note):
             self.assertEqual([step.reward for step in self.train(tasks=ROWS, agent=agent, concurrency=4)], [1])
 
     def test_the_sdks_do_not_retry_a_call_beyond_the_budget(self):

@@ -42,6 +42,11 @@ async fn environments_train_and_every_episode_has_its_end() -> anyhow::Result<()
 }
 
 #[tokio::test]
+async fn a_script_outlasts_hung_agents_rare_errors_and_stopped_nodes() -> anyhow::Result<()> {
+    unittest("long_runs.py", &[]).await
+}
+
+#[tokio::test]
 async fn rows_models_and_exports_are_the_ones_that_were_named() -> anyhow::Result<()> {
     unittest("sources.py", &[]).await
 }

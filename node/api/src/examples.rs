@@ -10,6 +10,7 @@ pub fn job(id: u8, name: &str) -> Job {
     Job {
         best: None,
         warm_start: None,
+        straggler_timeout_s: None,
         job: JobId([id; 16]),
         name: name.into(),
         model: ModelName::new("m").expect("a letter is a name"),

@@ -6,7 +6,7 @@ use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
 use crate::types::episode_export::{EpisodePage, EpisodePageRequest};
 use crate::types::jobs::{
-    JobChecked, JobList, JobStopped, StepList, StepsQuery, StoredChunk, Submission, SubmitReport,
+    JobChecked, JobList, JobStopped, JobsQuery, StepList, StepsQuery, StoredChunk, Submission, SubmitReport,
 };
 use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersRequest, TicketQuery, TicketResponse};
 use crate::types::models::{
@@ -157,7 +157,7 @@ routes! {
     /// Invites a node, bans a node, revokes an invitation or names an owner.
     CHANGE_MEMBERS: POST "/members", Route<Body<MembersRequest>, MembersChanged>;
     /// The jobs of all models that the node knows.
-    JOBS: GET "/jobs", Route<(), JobList>;
+    JOBS: GET "/jobs", Route<Query<JobsQuery>, JobList>;
     /// Submits a job.
     SUBMIT_JOB: POST "/jobs", Route<Body<Submission>, SubmitReport>;
     /// Checks a job by its models' configurations and tokenizers, before their weights are downloaded.

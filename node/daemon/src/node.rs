@@ -1,5 +1,6 @@
 //! A running node as its HTTP handlers see it.
 
+use crate::admin::job_progress::ProgressCache;
 use crate::guest::credit::Credit;
 use crate::guest::pauses::Pauses;
 use crate::metrics::Metrics;
@@ -41,6 +42,7 @@ pub struct Node {
     pub network: Hash,
     /// Models of `--model` that are still on their way to the mesh.
     pub arrivals: Arrivals,
+    pub(crate) job_progress: Arc<ProgressCache>,
     /// The progress of each set that is being tokenized.
     pub tokenizing: Arc<Mutex<BTreeMap<Hash, Loading>>>,
     /// What the node waits for, and since when.
@@ -54,7 +56,7 @@ pub struct Node {
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier
+    progress, notifier, job_progress
 );
 
 impl std::fmt::Debug for Node {

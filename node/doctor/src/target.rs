@@ -42,8 +42,8 @@ impl Target {
     /// When not even the defaults work here.
     pub fn before_start(data: DataDir, mut args: RunArgs) -> anyhow::Result<(Self, Vec<Finding>)> {
         // Who names an agent alone wants to have it tried.
-        if args.agents.agent.is_some() && args.role == ["server"] {
-            args.role.push("client".into());
+        if args.agents.agent.is_some() && (args.role.is_empty() || args.role == ["server"]) {
+            args.role = vec!["server".into(), "client".into()];
         }
         let (args, settings, refused) = accepted(args, &data)?;
         Ok((Self::new(data, args, settings, None), refused))

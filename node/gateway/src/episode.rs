@@ -193,10 +193,13 @@ impl Episode {
         (limit == EpisodeEnd::Context).then_some(EpisodeEnd::PromptTooLong)
     }
 
+    pub(crate) fn has_mesh_failed(&self) -> bool {
+        self.members().any(|member| member.state().history.has_mesh_failed)
+    }
+
     /// Whether a completion can be the reason why the agent has failed.
     pub(crate) fn may_blame_model(&self) -> bool {
-        let has_mesh_failed = self.members().any(|member| member.state().history.has_mesh_failed);
-        self.has_completions() && !has_mesh_failed && !self.awaits_model()
+        self.has_completions() && !self.has_mesh_failed() && !self.awaits_model()
     }
 
     pub(crate) fn id(&self) -> EpisodeId {

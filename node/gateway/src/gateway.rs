@@ -175,6 +175,10 @@ pub struct EpisodeInfo {
     pub timelines: usize,
     /// Number of running calls.
     pub in_flight: u32,
+    /// Whether a call is running, also one to a role that learns.
+    pub awaits_model: bool,
+    /// Whether the latest call was accepted and then got no completion.
+    pub last_call_failed: bool,
     /// Milliseconds since the epoch.
     pub started: Timestamp,
     /// Milliseconds since the epoch.
@@ -294,6 +298,21 @@ impl Gateway {
         for handle in opened {
             let _ = self.abort(handle.assignment.episode, cause).await;
         }
+    }
+
+    /// The open episodes that were begun under the name `worker`.
+    pub(crate) fn open_of_worker(&self, worker: &str) -> Vec<Arc<Episode>> {
+        let worker = Some(hash(worker));
+        let mut episodes = self.0.episodes().all();
+        episodes.retain(|episode| episode.options.worker == worker && episode.state().stage == Stage::Open);
+        episodes
+    }
+
+    /// Aborts the open episodes that were begun under the name `worker`, and returns their number.
+    pub async fn abort_worker(&self, worker: &str, cause: &str) -> usize {
+        let aborts: Vec<_> =
+            self.open_of_worker(worker).iter().map(|episode| self.abort(episode.id(), cause)).collect();
+        futures::future::join_all(aborts).await.into_iter().flatten().count()
     }
 
     /// Opens an episode that the node has leased already. The caller watches its agent, so the episode may be silent for
@@ -423,6 +442,7 @@ impl Gateway {
 }
 
 pub(crate) fn info(episode: &Episode) -> EpisodeInfo {
+    let last_call_failed = episode.has_mesh_failed();
     let state = episode.state();
     let a = &episode.assignment;
     EpisodeInfo {
@@ -439,6 +459,8 @@ pub(crate) fn info(episode: &Episode) -> EpisodeInfo {
         turns: state.tree.turns(),
         timelines: state.tree.leaves(),
         in_flight: episode.in_flight.load(Ordering::Relaxed),
+        awaits_model: episode.awaits_model(),
+        last_call_failed,
         started: episode.started,
         last_activity: state.last_activity,
     }

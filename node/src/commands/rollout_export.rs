@@ -7,6 +7,7 @@ use serde_json::{Value, json};
 use starling_api::client::AdminClient;
 use starling_api::terminal::plain;
 use starling_api::types::episode_export::{EpisodeColumns, EpisodePageRequest, ExportedEpisode};
+use starling_api::types::jobs::JobsQuery;
 use starling_api::{BadInput, print, routes};
 use starling_gateway::text::{TranscriptCall, TranscriptMessage};
 use starling_protocol::NodeId;
@@ -69,7 +70,7 @@ pub async fn export(client: &AdminClient, args: &RolloutExportArgs, json: bool) 
     let mut summary = Summary::default();
     let mut request = EpisodePageRequest { job, cursor: None, unreachable: Vec::new() };
     // The log has the number of an evaluation's episodes, but not their ids.
-    let jobs = client.fetch(routes::JOBS).await?;
+    let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
     let evaluations = jobs.known().filter(|it| it.job == job && args.evaluations).flat_map(|it| &it.evaluations);
     let scores = evaluations.flat_map(|evaluation| evaluation.scores.values());
     let mut unseen_evaluations: usize = scores.map(|score| (score.samples + score.greedy_samples) as usize).sum();

@@ -14,6 +14,19 @@ use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, Timestamp};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
+/// Which jobs to list.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JobsQuery {
+    /// Lists only this model's jobs, and leaves out their evaluations. The list may be two seconds old.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub progress_of: Option<ModelName>,
+}
+
+impl JobsQuery {
+    /// The jobs of all models, with their evaluations.
+    pub const ALL: &Self = &Self { progress_of: None };
+}
+
 /// The jobs of all models.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct JobList {
@@ -133,6 +146,9 @@ pub struct Job {
     /// The supervised job that runs before it.
     #[serde(default)]
     pub warm_start: Option<JobId>,
+    /// Null if the job does not set it.
+    #[serde(default)]
+    pub straggler_timeout_s: Option<u32>,
 }
 
 impl Job {
@@ -153,6 +169,7 @@ impl Job {
             group_size: (!job.callers && !is_supervised && job.group_size > 0).then_some(job.group_size),
             best: job.best,
             warm_start: job.settings.as_ref().and_then(|settings| settings.warm_start),
+            straggler_timeout_s: job.settings.as_ref().and_then(|settings| settings.straggler_timeout_s),
         }
     }
 }

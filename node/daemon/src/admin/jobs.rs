@@ -5,14 +5,22 @@ use crate::node::Node;
 use futures::future::join_all;
 use starling_api::points::Point;
 use starling_api::step_notices::{alarm, warnings};
-use starling_api::types::jobs::{Job, JobEntry, JobList, StepList, StepsQuery, UnavailableJobs};
+use starling_api::types::jobs::{Job, JobEntry, JobList, JobsQuery, StepList, StepsQuery, UnavailableJobs};
 use starling_protocol::status::JobStatus;
 use starling_protocol::{ModelName, PolicyVersion};
 
 /// Most groups that are asked at once.
 const ASKED_MAX: usize = 8;
 
-/// `GET /jobs`: the jobs of all models. Where no member of the model's group tells them, the
+/// `GET /jobs`.
+pub(super) async fn query(node: &Node, query: JobsQuery) -> JobList {
+    match query.progress_of {
+        Some(model) => node.job_progress.of(&node.core, &model).await,
+        None => list(node).await,
+    }
+}
+
+/// The jobs of all models. Where no member of the model's group tells them, the
 /// running one without a name, and why.
 pub(crate) async fn list(node: &Node) -> JobList {
     let (core, mut all, mut elsewhere) = (&node.core, Vec::new(), Vec::new());
@@ -50,7 +58,11 @@ pub(crate) async fn list(node: &Node) -> JobList {
 pub(super) async fn steps(node: Node, model: ModelName, query: StepsQuery) -> Result<StepList, AdminError> {
     let steps = node.core.steps(&model, PolicyVersion(query.from)).await.map_err(AdminError::failed)?;
     let flat_metrics = steps.iter().filter(|_| query.flat).map(|step| Point::of_step(0, step).values).collect();
-    let jobs = if query.flat && !steps.is_empty() { list(&node).await } else { JobList::default() };
+    let jobs = if query.flat && !steps.is_empty() {
+        node.job_progress.of(&node.core, &model).await
+    } else {
+        JobList::default()
+    };
     let notices = steps.iter().filter(|_| query.flat).map(|step| {
         let group_size = jobs.known().find(|job| job.job == step.job).and_then(|job| job.group_size);
         warnings(&step.metrics, group_size.map(u64::from)).into_iter().chain(alarm(&step.metrics)).collect()

@@ -4,6 +4,7 @@ mod agents;
 mod episode_export;
 mod export;
 mod export_gguf;
+pub(crate) mod job_progress;
 pub(crate) mod jobs;
 mod members;
 mod model_card;
@@ -49,7 +50,7 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::TICKET, async |node, (), query| members::ticket(&node, &query))
         .add(routes::MEMBERS, async |node, (), query| members::list(&node, query))
         .add(routes::CHANGE_MEMBERS, |node, (), request| to_the_end(members::change(node, request)))
-        .add(routes::JOBS, async |node, (), ()| Ok(jobs::list(&node).await))
+        .add(routes::JOBS, async |node, (), query| Ok(jobs::query(&node, query).await))
         .add(routes::SUBMIT_JOB, |node, (), job| to_the_end(async move { submission::submit_job(&node, job).await }))
         .add(routes::CHECK_JOB, async |node, (), mut job| submission::check_job(&node, &mut job).await)
         .add(routes::PREVIEW_JOB, |node, (), request| submission::preview(node, request))

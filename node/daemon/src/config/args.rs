@@ -10,8 +10,8 @@ use std::path::PathBuf;
 /// How a node runs.
 #[derive(Debug, Clone, Args)]
 pub struct RunArgs {
-    /// The node's roles, separated by commas: server, client, witness.
-    #[arg(long, value_delimiter = ',', default_value = "server")]
+    /// The node's roles, separated by commas: server, client, witness. Default: those of its last run, or server.
+    #[arg(long, value_delimiter = ',')]
     pub role: Vec<String>,
     /// The multiaddr on which to listen for peers. Can be repeated. Default: all addresses if the node joins another
     /// machine or has --external, otherwise TCP on loopback.

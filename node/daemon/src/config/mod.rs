@@ -8,4 +8,5 @@ pub mod hours;
 pub mod listening;
 pub mod llama_cpp;
 pub mod refusal;
+pub(crate) mod roles;
 pub mod settings;

@@ -123,7 +123,7 @@ impl RunSettings {
     /// # Errors
     /// Names the option, what was expected and what came.
     pub fn new(args: &RunArgs, data: &Path) -> anyhow::Result<Self> {
-        let mut roles = args.role.iter().map(|r| r.parse()).collect::<Result<Vec<Role>, _>>().context("--role")?;
+        let mut roles = super::roles::choose(&args.role, data)?;
         roles.sort_unstable();
         roles.dedup();
         let listen = args.listen.iter().map(|a| listening::multiaddr(a)).collect::<anyhow::Result<Vec<_>>>()?;

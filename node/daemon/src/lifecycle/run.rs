@@ -156,6 +156,7 @@ async fn start(
     let mesh = listening::start(data, &settings.listen, &settings.external, config).await?;
     let first_ticket = joining.first_ticket().filter(|_| settings.roles.contains(&Role::Server));
     let mesh_file = joining.finish(data, &mesh).await?;
+    crate::config::roles::remember(&settings.roles, data)?;
     if let Some(ticket) = first_ticket {
         super::joining::log_preview(&mesh, &ticket, &settings, &*compute).await;
     }
@@ -228,6 +229,7 @@ async fn start(
     let bundles = bundles.context("cannot make the directory for deployed agents")?.map(Arc::new);
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {
+        job_progress: Arc::default(),
         tokenizing: Arc::default(),
         core: core.clone(),
         mesh: mesh.clone(),
@@ -278,6 +280,8 @@ async fn start(
     tokio::spawn(allocator::trim_now_and_then(shutdown.clone()));
     let machine = tokio::spawn(machine.run(node.clone(), shutdown.clone()));
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(node.credit.clone().follow(core.clone())));
+    let scripts = crate::serving::scripts::watch(node.gateway.clone(), data.path().to_owned());
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(scripts));
     tokio::spawn(keep_episodes(node.clone(), shutdown.clone()));
     tokio::spawn(drop_the_gone(core.membership().events(), node.clone(), shutdown.clone()));
     tokio::spawn(metrics::follow_steps(node.clone(), shutdown.clone()));

@@ -8,7 +8,8 @@ use crate::episode::{Episode, EpisodeOptions, KEY_PREFIX, Stage};
 use crate::gateway::{EpisodeHandle, EpisodeInfo, Gateway, info};
 use axum::Json;
 use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::rejection::QueryRejection;
+use axum::extract::{Path, Query, State};
 use axum::http::{HeaderMap, StatusCode, header};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
@@ -173,7 +174,16 @@ pub(super) async fn end(
 struct Abort {
     cause: Option<String>,
     agent_failed: Option<bool>,
+    end: Option<FailedEnd>,
     task_id: Option<String>,
+}
+
+/// The end under which an aborted episode is counted.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum FailedEnd {
+    Error,
+    Timeout,
 }
 
 pub(super) async fn abort(
@@ -187,14 +197,19 @@ pub(super) async fn abort(
     let abort: Abort = parse(&body)?;
     let id = episode.id();
     let cause = short_cause(abort.cause);
-    if abort.agent_failed == Some(true) && episode.state().stage == Stage::Open {
-        if let Some(end) = episode.reached_limit() {
+    let agent_failed = abort.agent_failed == Some(true);
+    if (agent_failed || abort.end.is_some()) && episode.state().stage == Stage::Open {
+        if agent_failed && let Some(end) = episode.reached_limit() {
             gateway.note_output(id, cause);
             let rollout =
                 gateway.end_task(id, EpisodeOutcome::UNSCORED, BTreeMap::new(), abort.task_id.as_deref()).await?;
             return Ok(Json(json!({ "episode": id, "state": "ended", "end": end, "rollout": rollout })));
         }
-        gateway.report_failure(id, AgentFailure::Error, &cause).await;
+        let failure = match abort.end {
+            Some(FailedEnd::Timeout) => AgentFailure::Timeout,
+            Some(FailedEnd::Error) | None => AgentFailure::Error,
+        };
+        gateway.report_failure(id, failure, &cause).await;
     }
     gateway.abort(id, cause).await?;
     Ok(Json(json!({ "episode": episode.id(), "state": "aborted" })))
@@ -216,16 +231,22 @@ struct AbortOfWorker {
 /// A worker that dies may have episodes whose keys nobody has read.
 pub(super) async fn abort_of_worker(State(gateway): State<Gateway>, body: Body) -> Result<Json<Value>, ApiError> {
     let abort: AbortOfWorker = parse(&gateway.body(body).await?)?;
-    let (worker, cause) = (Some(hash(&abort.worker)), short_cause(abort.cause));
-    let all = gateway.0.episodes().all();
-    let open = all.iter().filter(|it| it.options.worker == worker && matches!(it.state().stage, Stage::Open));
-    let aborts: Vec<_> = open.map(|episode| gateway.abort(episode.id(), cause.clone())).collect();
-    let aborted = futures::future::join_all(aborts).await.into_iter().flatten().count();
+    let aborted = gateway.abort_worker(&abort.worker, &short_cause(abort.cause)).await;
     Ok(Json(json!({ "aborted": aborted })))
 }
 
+#[derive(Deserialize)]
+pub(super) struct ListQuery {
+    worker: Option<String>,
+}
+
 /// Lists episodes: with an episode's key that one, with the HTTP token, or where none is set, all of them.
-pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+pub(super) async fn list(
+    State(gateway): State<Gateway>,
+    headers: HeaderMap,
+    query: Result<Query<ListQuery>, QueryRejection>,
+) -> Result<Json<Value>, ApiError> {
+    let Query(query) = query.map_err(|_repeated| ApiError::invalid("worker", "at most one name"))?;
     let list: Vec<EpisodeInfo> = match bearer(&headers)? {
         Some(key) if key.starts_with(KEY_PREFIX) => {
             let episode = gateway.by_key(key)?;
@@ -233,7 +254,10 @@ pub(super) async fn list(State(gateway): State<Gateway>, headers: HeaderMap) -> 
             episode.state().last_activity = gateway.0.backend.now();
             vec![info(&episode)]
         }
-        _ => gateway.episodes(),
+        _ => match query.worker {
+            Some(worker) => gateway.open_of_worker(&worker).iter().map(|episode| info(episode)).collect(),
+            None => gateway.episodes(),
+        },
     };
     Ok(Json(json!({ "object": "list", "data": list })))
 }

@@ -5,7 +5,7 @@ use starling_api::BadInput;
 use starling_api::client::AdminClient;
 use starling_api::routes;
 use starling_api::terminal::plain;
-use starling_api::types::jobs::{Job, JobEntry, JobList};
+use starling_api::types::jobs::{Job, JobEntry, JobList, JobsQuery};
 use starling_protocol::JobId;
 use std::time::{Duration, Instant};
 
@@ -86,7 +86,7 @@ pub(super) async fn running(client: &AdminClient) -> anyhow::Result<JobId> {
 /// # Errors
 /// [`BadInput`] with the command to type when several run, or there is none at all.
 pub(super) async fn running_or_newest(client: &AdminClient) -> anyhow::Result<JobId> {
-    let jobs = client.fetch(routes::JOBS).await?;
+    let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
     match (only_running(&jobs), newest_ended(&jobs)) {
         (Ok(job), _) => Ok(job),
         (Err(_), Some(newest)) if jobs.running().is_empty() => Ok(newest.job),
@@ -106,7 +106,7 @@ fn refused(jobs: &JobList) -> anyhow::Result<JobId> {
 async fn soon<T>(client: &AdminClient, choose: impl Fn(&JobList) -> Option<T>) -> anyhow::Result<(JobList, Option<T>)> {
     let begun = Instant::now();
     loop {
-        let jobs = client.fetch(routes::JOBS).await?;
+        let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
         let found = choose(&jobs);
         if found.is_some() || begun.elapsed() > SUBMITTED_WITHIN {
             return Ok((jobs, found));
@@ -129,7 +129,7 @@ pub(super) async fn behind(client: &AdminClient, job: &Job) -> anyhow::Result<Op
     if job.steps != 0 {
         return Ok(None);
     }
-    let jobs = client.fetch(routes::JOBS).await?;
+    let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
     let mut running = jobs.running().into_iter().filter_map(JobEntry::known);
     let first = running.find(|other| other.model == job.model && other.job != job.job);
     Ok(first.map(|Job { name, steps, of, .. }| {

@@ -5,14 +5,14 @@ use super::scores::scores;
 use starling_api::client::AdminClient;
 use starling_api::print;
 use starling_api::routes;
-use starling_api::types::jobs::JobEntry;
+use starling_api::types::jobs::{JobEntry, JobsQuery};
 
 /// `job list`.
 ///
 /// # Errors
 /// When the node cannot be asked.
 pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
-    let list = client.fetch(routes::JOBS).await?;
+    let list = client.call(routes::JOBS, JobsQuery::ALL).await?;
     print(json, &list, || {
         let entry = |entry: &JobEntry| {
             let or_dash = |text: Option<String>| text.unwrap_or_else(|| "-".into());

@@ -5,7 +5,7 @@ use super::keys::{Page, View};
 use crate::report::history::JobHistory;
 use starling_api::client::AdminClient;
 use starling_api::routes;
-use starling_api::types::jobs::{JobEntry, JobList, StepsQuery};
+use starling_api::types::jobs::{JobEntry, JobList, JobsQuery, StepsQuery};
 use starling_api::types::nodes::{NodeEntry, NodeList};
 use starling_api::types::status::Status;
 use starling_api::wall_clock;
@@ -29,8 +29,11 @@ pub(super) struct Snapshot {
 impl Snapshot {
     /// Asks for what `view` shows; of the steps, only for those that `before` lacks.
     pub(super) async fn look(client: &AdminClient, view: &View, before: &Self) -> anyhow::Result<Self> {
-        let (status, jobs, nodes) =
-            futures::try_join!(client.fetch(routes::STATUS), client.fetch(routes::JOBS), client.fetch(routes::NODES))?;
+        let (status, jobs, nodes) = futures::try_join!(
+            client.fetch(routes::STATUS),
+            client.call(routes::JOBS, JobsQuery::ALL),
+            client.fetch(routes::NODES)
+        )?;
         let mut snapshot = Self { status, jobs, nodes, at: wall_clock(), ..Self::default() };
         let chosen = match view.page {
             Page::Jobs => snapshot.jobs(view).get(view.row).copied(),

@@ -1,0 +1,61 @@
+//! The progress of a model's jobs, for callers that ask several times a second.
+
+use parking_lot::Mutex;
+use starling_api::types::jobs::{Job, JobEntry, JobList, UnavailableJobs};
+use starling_core::NodeCore;
+use starling_protocol::status::JobStatus;
+use starling_protocol::{JobId, ModelName, PolicyVersion};
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+/// A model's announcement shows new steps and the end of its running job. Other changes appear after this time.
+const REUSED_FOR: Duration = Duration::from_secs(2);
+
+/// The latest reply of each leader whose group this node is not in. A leader sends all evaluations every time.
+#[derive(Debug, Default)]
+pub(crate) struct ProgressCache(Mutex<BTreeMap<ModelName, LeaderReply>>);
+
+#[derive(Debug)]
+struct LeaderReply {
+    received: Instant,
+    /// The model's announced version and running job when the leader was asked.
+    announced: (PolicyVersion, Option<JobId>),
+    jobs: JobList,
+}
+
+impl ProgressCache {
+    /// The jobs of `model` without their evaluations. A model that was dropped has none.
+    pub(crate) async fn of(&self, core: &NodeCore, model: &ModelName) -> JobList {
+        if core.models().is_dropped(model) {
+            return JobList::default();
+        }
+        if let Some(state) = core.groups().state(model) {
+            return without_evaluations(model, state.get().jobs.iter().map(JobStatus::from));
+        }
+        let unavailable = |(version, job), error| {
+            let entry = UnavailableJobs { model: model.clone(), job, version, member: false, error };
+            JobList { jobs: vec![JobEntry::Unavailable(entry)] }
+        };
+        let Some(announced) = core.models().get(model).map(|it| (it.version, it.running_job)) else {
+            return unavailable(Default::default(), format!("no server of {model} has reached this node yet"));
+        };
+        self.0.lock().retain(|_, reply| reply.received.elapsed() < REUSED_FOR);
+        if let Some(reply) = self.0.lock().get(model).filter(|reply| reply.announced == announced) {
+            return reply.jobs.clone();
+        }
+        match core.status_at_group(model).await {
+            Ok(status) => {
+                let jobs = without_evaluations(model, status.jobs);
+                let reply = LeaderReply { received: Instant::now(), announced, jobs: jobs.clone() };
+                self.0.lock().insert(model.clone(), reply);
+                jobs
+            }
+            Err(error) => unavailable(announced, error.to_string()),
+        }
+    }
+}
+
+fn without_evaluations(model: &ModelName, jobs: impl IntoIterator<Item = JobStatus>) -> JobList {
+    let entry = |job| JobEntry::Known(Job::new(model, &JobStatus { evaluations: Vec::new(), ..job }));
+    JobList { jobs: jobs.into_iter().map(entry).collect() }
+}
