@@ -23,7 +23,7 @@ const BREAK_S: f64 = 25.0;
 /// Lanes of the chart, each for one kind of faults.
 const LANES: [(&str, &[&str]); 5] = [
     ("killed", &["Kill"]),
-    ("stopped", &["Stop"]),
+    ("stopped", &["Stop", "Night", "Handover"]),
     ("paused", &["Pause"]),
     ("cut", &["Split", "OneWay", "Flap", "Loss"]),
     ("joined, left", &["Join", "Leave"]),

@@ -1,7 +1,7 @@
 //! Faults of the soak: the places of the mesh, the kinds of faults, and how they are drawn.
 
 use rand::RngExt;
-use rand::seq::IndexedRandom;
+use rand::seq::{IndexedRandom, SliceRandom};
 use rand_chacha::ChaCha8Rng;
 use std::time::Duration;
 
@@ -10,10 +10,15 @@ pub(crate) const WITNESS: usize = 3;
 const SECOND_CLIENT: usize = 5;
 /// Places of volunteers: when one leaves, its folder is deleted, and the next volunteer there is a new node.
 pub(crate) const VOLUNTEERS: [usize; 2] = [6, 7];
+pub(crate) const CLIENTS: [usize; 3] = [4, SECOND_CLIENT, VOLUNTEERS[0]];
 pub(crate) const NODES: usize = 8;
 /// A server, the witness and a client are cut and paused, but never killed and never stopped, so that leaks can show in
 /// them.
-const LONG_LIVED: [usize; 3] = [0, WITNESS, 4];
+pub(crate) const LONG_LIVED: [usize; 3] = [0, WITNESS, 4];
+
+pub(crate) fn is_server(place: usize) -> bool {
+    SERVERS.contains(&place) || place == VOLUNTEERS[1]
+}
 
 /// The name of the node at a place.
 pub(crate) fn name(place: usize) -> String {
@@ -32,6 +37,10 @@ pub(crate) enum Fault {
     Kill { nodes: Vec<usize>, away: Duration },
     /// SIGTERM, followed by a new start.
     Stop { node: usize, away: Duration },
+    /// Machines with daily hours stop cleanly one after the other, and start again in any order.
+    Night { evening: Vec<usize>, morning: Vec<usize>, gap: Duration, away: Duration },
+    /// `starling node pause` on the leader, followed by `starling node resume`.
+    Handover { node: usize, time: Duration },
     /// SIGSTOP, followed by SIGCONT.
     Pause { node: usize, time: Duration },
     /// The nodes of a group reach only each other.
@@ -65,7 +74,13 @@ enum Kind {
     KillServers,
     KillServerAndClient,
     Stop,
+    Night,
+    Handover,
     Pause,
+    /// Suspends the leader for long enough to be replaced.
+    SuspendLeader,
+    /// Suspends any node for longer than it keeps its vote, and than a stall may last.
+    SuspendLong,
     Volunteer,
     LeaderAlone,
     OneWay,
@@ -76,12 +91,16 @@ enum Kind {
 }
 
 /// How often each kind is drawn, and whether it cuts links.
-const KINDS: [(Kind, u32, bool); 12] = [
+const KINDS: [(Kind, u32, bool); 16] = [
     (Kind::KillOne, 16, false),
     (Kind::KillServers, 6, false),
     (Kind::KillServerAndClient, 4, false),
     (Kind::Stop, 10, false),
     (Kind::Pause, 8, false),
+    (Kind::Night, 7, false),
+    (Kind::Handover, 20, false),
+    (Kind::SuspendLeader, 28, false),
+    (Kind::SuspendLong, 4, false),
     (Kind::Volunteer, 20, false),
     (Kind::LeaderAlone, 9, true),
     (Kind::OneWay, 7, true),
@@ -105,6 +124,16 @@ impl Fault {
             Kind::KillServerAndClient => Self::Kill { nodes: vec![SERVERS[1], SECOND_CLIENT], away },
             Kind::Stop => Self::Stop { node: victim(rng, scene), away },
             Kind::Pause => Self::Pause { node: any(rng, scene), time: seconds(rng, 2, 20) },
+            Kind::Night => {
+                let mut evening: Vec<usize> = scene.up.iter().copied().filter(|i| !LONG_LIVED.contains(i)).collect();
+                evening.shuffle(rng);
+                let mut morning = evening.clone();
+                morning.shuffle(rng);
+                Self::Night { evening, morning, gap: seconds(rng, 0, 6), away: time }
+            }
+            Kind::Handover => Self::Handover { node: leader, time: seconds(rng, 4, 8) },
+            Kind::SuspendLeader => Self::Pause { node: leader, time: seconds(rng, 10, 20) },
+            Kind::SuspendLong => Self::Pause { node: any(rng, scene), time: seconds(rng, 70, 100) },
             Kind::Volunteer => {
                 let node = *VOLUNTEERS.choose(rng).unwrap_or(&VOLUNTEERS[0]);
                 let drained = rng.random_bool(0.6);
@@ -127,6 +156,25 @@ impl Fault {
                 Self::Flap { node: any(rng, scene), times: rng.random_range(3..=8), period: seconds(rng, 1, 5) }
             }
             Kind::Loss => Self::Loss { percent: rng.random_range(5..=25), time },
+        }
+    }
+
+    /// Whether this node and no other falls silent without a warning, for long enough that a leader is replaced.
+    pub(crate) fn silences_only(&self, place: usize) -> bool {
+        const ELECTION: Duration = Duration::from_secs(8);
+        match self {
+            Self::Kill { nodes, away } => *nodes == [place] && *away >= ELECTION,
+            Self::Pause { node, time } => *node == place && *time >= ELECTION,
+            _ => self.alone() == Some(place),
+        }
+    }
+
+    /// For each of the two sides of a partition, whether the fault keeps this node from it.
+    pub(crate) fn cuts_from(&self, place: usize) -> [bool; 2] {
+        match self {
+            Self::Split { groups, .. } => [0, 1].map(|side| !groups[side].contains(&place)),
+            Self::OneWay { node, .. } | Self::Flap { node, .. } => [*node == place; 2],
+            _ => [false; 2],
         }
     }
 
@@ -191,10 +239,10 @@ mod tests {
         kinds.dedup();
         kinds.sort_by_key(|k| format!("{k:?}"));
         kinds.dedup();
-        assert_eq!(kinds.len(), 9, "all kinds of faults: {faults:?}");
+        assert_eq!(kinds.len(), 11, "all kinds of faults: {faults:?}");
         for fault in &faults {
             let ended = match fault {
-                Fault::Kill { nodes, .. } => nodes.clone(),
+                Fault::Kill { nodes, .. } | Fault::Night { evening: nodes, .. } => nodes.clone(),
                 Fault::Stop { node, .. } | Fault::Leave { node, .. } => vec![*node],
                 _ => vec![],
             };

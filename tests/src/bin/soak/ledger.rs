@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 use std::time::Duration;
 
+const WORKER: &str = "soak";
 /// Generous limit: the agent of an episode whose server is cut off waits for another one.
 const CALL_LIMIT: Duration = Duration::from_secs(90);
 /// Number of attempts at an end that is not acknowledged.
@@ -45,6 +46,10 @@ pub(crate) async fn play(
         if up.is_empty() {
             continue;
         }
+        // A node that was suspended may begin an episode after its request has timed out, and steps would wait for it.
+        for node in &up {
+            let _ = post(&client, node, "/v1/episodes/abort", &node.token, &json!({ "worker": WORKER })).await;
+        }
         let node = up.swap_remove(rng.random_range(0..up.len()));
         match episode(&client, &node).await {
             Ok((episode, rollout)) => {
@@ -58,7 +63,9 @@ pub(crate) async fn play(
 
 /// Begins an episode, calls the model once, ends it. The error names the failed call and its cause, to be counted.
 async fn episode(client: &reqwest::Client, node: &NodeView) -> Result<(String, RolloutId), String> {
-    let begun = post(client, node, "/v1/episodes", &node.token, &json!({})).await.map_err(|e| format!("begin: {e}"))?;
+    let begun = post(client, node, "/v1/episodes", &node.token, &json!({ "worker": WORKER }))
+        .await
+        .map_err(|e| format!("begin: {e}"))?;
     let text = |field: &str| begun[field].as_str().unwrap_or_default().to_owned();
     let (id, key) = (text("episode"), text("api_key"));
     let expression = begun["task"]["expression"].as_str().unwrap_or_default();

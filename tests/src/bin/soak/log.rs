@@ -51,12 +51,16 @@ impl Log {
 
     /// Writes the event `what`, with `facts`, an object.
     pub(crate) fn event(&self, what: &str, facts: &Value) {
-        let line = self.line("event", Value::from(what), facts);
         eprintln!("{:8.1} s  {what} {facts}", self.now());
-        write(&self.events, &line);
+        self.record(what, facts);
         if what == "violation" {
             self.violations.set(self.violations.get() + 1);
         }
+    }
+
+    /// Writes an event without printing it.
+    pub(crate) fn record(&self, what: &str, facts: &Value) {
+        write(&self.events, &self.line("event", Value::from(what), facts));
     }
 
     /// Number of violations so far.

@@ -4,7 +4,9 @@
 mod audit;
 mod chart;
 mod deadline;
+mod endurance;
 mod faults;
+mod jobs;
 mod ledger;
 mod log;
 mod read;
@@ -12,6 +14,7 @@ mod report;
 mod run;
 mod silence;
 mod slope;
+mod stalls;
 mod verdict;
 mod watch;
 
@@ -30,7 +33,7 @@ struct Args {
     #[arg(long, default_value_t = 2.0)]
     hours: f64,
     /// Seconds between two faults, on average
-    #[arg(long, default_value_t = 25.0, value_name = "SECONDS")]
+    #[arg(long, default_value_t = 12.0, value_name = "SECONDS")]
     calm: f64,
     /// What is drawn follows from it; the moments at which the machine does it do not
     #[arg(long, default_value_t = 1)]

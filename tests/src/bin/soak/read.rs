@@ -55,6 +55,7 @@ pub(crate) struct Status {
     /// Why there is no answer.
     pub(crate) unanswered: Option<String>,
     pub(crate) version: Option<u64>,
+    pub(crate) term: Option<u64>,
     /// Whether the node is the model's optimizer leader.
     pub(crate) leads: Option<bool>,
     #[serde(default)]

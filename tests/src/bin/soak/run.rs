@@ -2,30 +2,29 @@
 
 use crate::audit;
 use crate::deadline::Deadline;
-use crate::faults::{self, Fault, NODES, SERVERS, Scene, VOLUNTEERS, WITNESS};
+use crate::faults::{self, Fault, NODES, Scene, VOLUNTEERS, WITNESS};
 use crate::ledger::{self, Ledger};
 use crate::log::Log;
 use crate::watch::{self, Board, NodeView};
+use crate::{jobs, stalls};
 use anyhow::{Context, ensure};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use serde_json::{Value, json};
-use starling_tests::{Job, Network, Role, Seed, StoresReport, TestMesh, TestNode, agent_binary, starling_in};
+use serde_json::json;
+use starling_tests::{Network, Role, Seed, StoresReport, TestMesh, TestNode, agent_binary};
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
 
-/// Episodes at once of a client.
-const SLOTS: usize = 3;
+/// Episodes at once of a client. All clients together leave some episodes to the soak's own agent.
+const SLOTS: usize = 2;
 /// Pause of an agent before each episode, so that training leaves some of the machine to others.
-const AGENT_PAUSE_S: u32 = 4;
+const AGENT_PAUSE_S: f64 = 0.2;
 /// Pause of the soak's own agent between two episodes.
 const PLAY_PAUSE: Duration = Duration::from_secs(3);
-const JOB_STEPS: u64 = 40;
-/// Number of jobs that are submitted and not over.
-const JOBS_AHEAD: usize = 2;
-const JOBS_EVERY: Duration = Duration::from_secs(10);
+/// Every node has the uplink of a home, in Mbit/s.
+const UPLOAD: &str = "10";
 /// Consumed rollouts are deleted early, so that the soak covers deletion, too.
 const ROLLOUTS_KEPT: &str = "10m";
 const STORE_QUOTA: &str = "3GiB";
@@ -77,7 +76,7 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<()> {
             "cuts": why_not.is_none(), "no_cuts_because": why_not,
             "unix": std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH)?.as_secs(),
             "rollouts_kept": ROLLOUTS_KEPT,
-            "store_quota": STORE_QUOTA, "job_steps": JOB_STEPS,
+            "store_quota": STORE_QUOTA, "upload": UPLOAD,
         }),
     );
     let mut mesh = TestMesh::new_in(&plan.folder, "soak")?.seeded(Seed(plan.seed)).with_arguments(&[
@@ -87,6 +86,10 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<()> {
         STORE_QUOTA,
         "--store-memory",
         STORE_MEMORY,
+        "--upload",
+        UPLOAD,
+        "--device",
+        "cpu",
     ]);
     if why_not.is_none() {
         mesh = mesh.within(Network::new(u8::try_from(NODES)?)?);
@@ -104,9 +107,11 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<()> {
         ledger: ledger.clone(),
         joined: Vec::new(),
     };
+    jobs::write_model(&plan.folder)?;
     soak.build().await?;
     let client = reqwest::Client::builder().no_proxy().build()?;
     let watchers = [
+        tokio::task::spawn_local(stalls::watch(board.clone(), log.clone(), client.clone())),
         tokio::task::spawn_local(watch::sample(board.clone(), log.clone())),
         tokio::task::spawn_local(watch::statuses(board.clone(), log.clone(), client.clone())),
         tokio::task::spawn_local(ledger::play(
@@ -118,7 +123,8 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<()> {
             PLAY_PAUSE,
         )),
     ];
-    let jobs = tokio::task::spawn_local(keep_jobs(board.clone(), log.clone(), client, plan.folder.clone(), plan.seed));
+    let jobs =
+        tokio::task::spawn_local(jobs::keep_jobs(board.clone(), log.clone(), client, plan.folder.clone(), plan.seed));
     soak.faults(Duration::from_secs_f64(plan.hours * 3600.0)).await?;
     jobs.abort();
     let done = soak.finish(watchers).await;
@@ -138,46 +144,6 @@ fn reported(patience: &Deadline) -> String {
     format!("not within {:.0?}, of which {:.0?} count", patience.elapsed(), patience.counted())
 }
 
-/// Submits jobs one after another, so that training never ends.
-async fn keep_jobs(board: Board, log: Rc<Log>, client: reqwest::Client, folder: PathBuf, seed: u64) {
-    let mut number = 0;
-    loop {
-        let servers: Vec<NodeView> = board.borrow().iter().take(SERVERS.len()).filter(|n| n.answers).cloned().collect();
-        for server in servers {
-            let Ok(status) = watch::get(&client, &server, "/status").await else { continue };
-            let list = status["models"][0]["jobs"].as_array().cloned().unwrap_or_default();
-            if list.iter().filter(|j| j["end"].is_null()).count() >= JOBS_AHEAD {
-                break;
-            }
-            number += 1;
-            let submitted = submit(&server, &folder, number, seed).await;
-            let reported = match &submitted {
-                Ok(job) => json!({ "number": number, "job": job }),
-                Err(e) => json!({ "number": number, "refused": format!("{e:#}") }),
-            };
-            log.event("job", &reported);
-            break;
-        }
-        tokio::time::sleep(JOBS_EVERY).await;
-    }
-}
-
-async fn submit(server: &NodeView, folder: &std::path::Path, number: u64, seed: u64) -> anyhow::Result<Value> {
-    let job = Job {
-        groups_per_step: 8,
-        group_size: 4,
-        lease_ttl_s: 20,
-        optimizer_state_every: 4,
-        seed: seed * 1000 + number,
-        sets: vec!["sums"],
-        ..Job::tiny(&format!("soak-{number}"), JOB_STEPS)
-    };
-    let file = job.write(folder)?.display().to_string();
-    let data = server.data.display().to_string();
-    let output = starling_in(server.space.as_ref(), &["--data", &data, "job", "submit", &file, "--json"]).await?;
-    Ok(output.json()?["job"].clone())
-}
-
 impl Soak {
     async fn build(&mut self) -> anyhow::Result<()> {
         let mut paced = self.log.folder().join("paced-agent.sh");
@@ -193,7 +159,7 @@ impl Soak {
             let name = faults::name(i);
             let role = match i {
                 WITNESS => Role::Witness,
-                _ if SERVERS.contains(&i) || i == VOLUNTEERS[1] => Role::Server,
+                _ if faults::is_server(i) => Role::Server,
                 _ => role.clone(),
             };
             self.board.borrow_mut().push(NodeView { name: name.clone(), ..NodeView::default() });
@@ -211,6 +177,8 @@ impl Soak {
         let mut board = self.board.borrow_mut();
         let shown = &mut board[i];
         shown.life += 1;
+        node.id().clone_into(&mut shown.id);
+        shown.group = None;
         shown.pid = node.pid();
         shown.answers = node.is_up();
         node.http().clone_into(&mut shown.http);
@@ -250,12 +218,18 @@ impl Soak {
             let calm = self.calm.mul_f64(self.rng.random_range(0.4..1.6));
             tokio::time::sleep(calm).await;
             self.restart_what_ended().await;
-            let fault = self.draw().await;
+            let scene = self.scene().await;
+            let fault = Fault::draw(&mut self.rng, &scene);
             self.log.event("fault", &json!({ "round": round, "fault": format!("{fault:?}") }));
+            if scene.leader.is_some_and(|leader| fault.silences_only(leader)) {
+                self.log.record("leader lost", &json!({ "round": round }));
+            }
+            self.show_cuts(|i| fault.cuts_from(i));
             if let Err(e) = self.inject(&fault).await {
                 self.violation("the fault's own commands", &format!("{fault:?}: {e:#}"));
                 self.mend().await;
             }
+            self.show_cuts(|_| [false; 2]);
             let before = self.mesh.version().await;
             self.log.event("healed", &json!({ "round": round, "version": before }));
             if self.progress(&format!("a step after round {round}"), before).await {
@@ -271,10 +245,13 @@ impl Soak {
         Ok(())
     }
 
-    async fn draw(&mut self) -> Fault {
+    fn show_cuts(&self, is_cut_from: impl Fn(usize) -> [bool; 2]) {
+        self.board.borrow_mut().iter_mut().enumerate().for_each(|(i, node)| node.is_cut_from = is_cut_from(i));
+    }
+
+    async fn scene(&self) -> Scene {
         let up = (0..NODES).filter(|i| self.mesh[*i].is_up()).collect();
-        let scene = Scene { cuttable: self.cuttable, leader: self.mesh.leader().await, up };
-        Fault::draw(&mut self.rng, &scene)
+        Scene { cuttable: self.cuttable, leader: self.mesh.leader().await, up }
     }
 
     /// Begins the fault and ends it again.
@@ -297,6 +274,23 @@ impl Soak {
                 self.stop(*node).await?;
                 tokio::time::sleep(*away).await;
                 self.start(*node).await
+            }
+            Fault::Night { evening, morning, gap, away } => {
+                for node in evening {
+                    self.stop(*node).await?;
+                    tokio::time::sleep(*gap).await;
+                }
+                tokio::time::sleep(*away).await;
+                for node in morning {
+                    tokio::time::sleep(*gap).await;
+                    self.start(*node).await?;
+                }
+                Ok(())
+            }
+            Fault::Handover { node, time } => {
+                let paused = self.mesh[*node].cli_json(&["node", "pause"]).await;
+                tokio::time::sleep(*time).await;
+                self.mesh[*node].cli_json(&["node", "resume"]).await.and(paused).map(drop)
             }
             Fault::Pause { node, time } => {
                 self.board.borrow_mut()[*node].answers = false;
@@ -526,7 +520,7 @@ impl Soak {
         }
     }
 
-    async fn finish(&mut self, watchers: [tokio::task::JoinHandle<()>; 3]) -> anyhow::Result<()> {
+    async fn finish(&mut self, watchers: [tokio::task::JoinHandle<()>; 4]) -> anyhow::Result<()> {
         self.mend().await;
         let before = self.mesh.version().await;
         self.progress("the last step", before).await;

@@ -6,11 +6,9 @@ use std::collections::BTreeMap;
 /// A node whose version does not change and that names no reason is at fault after 5 s. Statuses are taken every
 /// 5 s, and later on a starved machine, so the fault counts if all statuses within this time have it.
 const EMPTY_S_MAX: f64 = 10.0;
-/// A mesh without a step, or without an episode, for this long must name a reason: three times the length of a step
-/// here.
+/// A mesh without a step, or without an episode, for this long must name a reason.
 pub(crate) const STILL_S_MAX: f64 = 30.0;
-/// Agents that run and end no episode for this long wait for something, and their node must name it: an episode takes
-/// some 10 s.
+/// Agents that run and end no episode for this long wait for something, and their node must name it.
 const AGENTS_S_MAX: f64 = 60.0;
 /// Longest time that a running node may leave requests without an answer.
 const UNANSWERED_S_MAX: f64 = 60.0;
@@ -211,6 +209,7 @@ mod tests {
             starved: None,
             unanswered: None,
             version: Some(version),
+            term: None,
             leads: None,
             doing: doing.iter().map(|d| (*d).to_owned()).collect(),
             agents: None,

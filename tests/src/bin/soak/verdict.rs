@@ -1,5 +1,6 @@
 //! The verdict on a run: one line for each promise, and the figures.
 
+use crate::endurance;
 use crate::read::{Event, Process, Run, Sample, Status};
 use crate::silence::{self, Waits};
 use crate::slope::{median, theil_sen};
@@ -12,13 +13,12 @@ use std::fmt::Write as _;
 const WARM_UP_S: f64 = 20.0 * 60.0;
 /// Shortest time over which a process is judged.
 const JUDGED_S_MIN: f64 = 30.0 * 60.0;
-/// Growth of resident memory that counts as a leak. Some 8,000 episodes an hour pass through the mesh, so this is 2 KiB
-/// for each of them or 64 KiB for each step, less than any of the buffers that one of them needs; and far more than
-/// what the lists of versions grow by (some bytes an episode).
+/// Growth of resident memory that counts as a leak. Some 30,000 episodes an hour pass through the mesh, so this is about
+/// 500 bytes for each of them, less than any of the buffers that one of them needs.
 const RSS_MIB_PER_H_MAX: f64 = 16.0;
 /// The same limit for the second half of a life: growth that continues then has no bound.
 const LATE_RSS_MIB_PER_H_MAX: f64 = 8.0;
-/// Growth of open files that counts as a leak: the run has some 40 faults an hour, most of them with new connections to
+/// Growth of open files that counts as a leak: the run has some 90 faults an hour, most of them with new connections to
 /// everyone, and RocksDB's tables come and go.
 const FILES_PER_H_MAX: f64 = 12.0;
 /// Length of a store beyond its quota that is allowed: for the second between two checks of the quota, logs and the
@@ -78,7 +78,7 @@ impl Verdict {
         let waits = silence::look(run);
         let lives = lives(run);
         let violations: Vec<&Event> = run.named("violation").collect();
-        let checks = vec![
+        let mut checks = vec![
             nothing_lost(run),
             healed(run, &violations),
             no_leak(&lives),
@@ -86,6 +86,7 @@ impl Verdict {
             disk_bounded(run),
             deletion_happened(run),
         ];
+        checks.extend(endurance::checks(run));
         let figures = figures(run, &waits, &lives, &checks);
         Self { checks, lives, figures }
     }
@@ -160,7 +161,7 @@ fn slope(by_hour: Option<f64>) -> String {
     by_hour.map_or("-".to_owned(), |s| format!("{s:+.1}"))
 }
 
-fn check(promise: &'static str, broken: bool, found: String) -> Check {
+pub(crate) fn check(promise: &'static str, broken: bool, found: String) -> Check {
     Check { promise, outcome: if broken { Outcome::Broken } else { Outcome::Held }, found }
 }
 
@@ -383,6 +384,7 @@ fn figures(run: &Run, waits: &Waits, lives: &[Life], checks: &[Check]) -> Value 
     json!({
         "held": checks.iter().all(|c| c["outcome"] != Outcome::Broken.word()),
         "length_s": run.length_s(), "faults": kinds, "snapshots": run.named("snapshot").count(),
+        "steps": endurance::steps(run), "leader_changes": endurance::leader_changes(run),
         "checks": checks, "lives": lives, "audit": last, "silences": silences,
         "waits": { "reasons": waits.reasons, "statuses_asked": waits.asked, "statuses": waits.answered },
     })

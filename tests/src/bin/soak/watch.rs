@@ -2,6 +2,7 @@
 
 use crate::deadline::Meter;
 use crate::log::Log;
+use serde::Deserialize;
 use serde_json::{Value, json};
 use starling_tests::Space;
 use std::cell::RefCell;
@@ -19,6 +20,7 @@ const ANSWER_LIMIT: Duration = Duration::from_secs(15);
 #[derive(Clone, Debug, Default)]
 pub(crate) struct NodeView {
     pub(crate) name: String,
+    pub(crate) id: String,
     /// Number of the node's starts.
     pub(crate) life: u32,
     /// Its process id, while it runs.
@@ -30,6 +32,17 @@ pub(crate) struct NodeView {
     pub(crate) data: PathBuf,
     /// The namespace that it runs in.
     pub(crate) space: Option<Space>,
+    /// For each of the two sides of a partition, whether the node cannot reach it.
+    pub(crate) is_cut_from: [bool; 2],
+    pub(crate) group: Option<GroupView>,
+}
+
+/// The model's Raft group in a node's latest status.
+#[derive(Clone, Debug, Deserialize)]
+pub(crate) struct GroupView {
+    pub(crate) version: u64,
+    pub(crate) term: u64,
+    pub(crate) voters: Vec<String>,
 }
 
 pub(crate) type Board = Rc<RefCell<Vec<NodeView>>>;
@@ -87,15 +100,18 @@ pub(crate) async fn statuses(board: Board, log: Rc<Log>, client: reqwest::Client
         let nodes = board.borrow().clone();
         meters.retain(|pid, _| nodes.iter().any(|n| n.pid == Some(*pid)));
         let mut asked = tokio::task::JoinSet::new();
-        for node in nodes.into_iter().filter(|n| n.pid.is_some() && n.answers) {
-            let (log, client) = (log.clone(), client.clone());
+        for (place, node) in nodes.into_iter().enumerate().filter(|(_, n)| n.pid.is_some() && n.answers) {
+            let (board, log, client) = (board.clone(), log.clone(), client.clone());
             let starved = node.pid.map(|pid| meters.entry(pid).or_insert_with(|| Meter::new(&[pid])).look(&[pid]).1);
             asked.spawn_local(async move {
                 let begun = Instant::now();
                 let answer = get(&client, &node, "/status").await;
                 let ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX);
                 let facts = match answer {
-                    Ok(status) => slim(&status),
+                    Ok(status) => {
+                        board.borrow_mut()[place].group = GroupView::deserialize(&status["models"][0]).ok();
+                        slim(&status)
+                    }
                     Err(why) => json!({ "unanswered": why }),
                 };
                 let mut facts = facts;
@@ -127,7 +143,7 @@ fn slim(status: &Value) -> Value {
     let jobs: Vec<&Value> = m["jobs"].as_array().into_iter().flatten().filter(|j| j["end"].is_null()).collect();
     json!({
         "version": m["version"], "term": m["term"], "leads": m["is_leader"], "leader": m["leader"],
-        "wait": m["wait"], "activity": m["activity"], "jobs_open": jobs.len(),
+        "voters": m["voters"], "wait": m["wait"], "activity": m["activity"], "jobs_open": jobs.len(),
         "doing": status["doing"], "members": status["members"].as_array().map_or(0, Vec::len),
         "agents": status["agents"], "episodes_open": status["episodes_open"], "client": status["client"],
         "store": status["store"], "process": status["process"],
