@@ -502,8 +502,8 @@ pub enum GroupCommand {
     ///
     /// The running node opens the generation and adds the other surviving nodes. The command is refused while a
     /// majority of the voters is alive. It is also refused if another survivor has newer steps; the error names that
-    /// node, and you run the command there. Steps that only the lost nodes have are discarded. If those nodes return,
-    /// they join the new generation.
+    /// node, and you run the command there. If the lost nodes return, the branch with more steps goes on, and the newest
+    /// weights of the other one are set aside.
     #[command(after_help = "Example:\n  starling group reopen starling-byte --data ~/.starling")]
     Reopen {
         /// The model's name.
@@ -585,7 +585,7 @@ pub enum CheckpointCommand {
     Unpin {
         /// The model's name.
         model: ModelName,
-        /// The pin's name.
+        /// The pin's name, or that of a version that was set aside, which only an owner may delete.
         name: String,
     },
     /// List the committed and the pinned versions of the models that this node hosts.

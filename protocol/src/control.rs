@@ -11,11 +11,13 @@ use crate::job::{JobSpec, TaskSetSpec};
 pub use crate::job_state::{JobEnd, JobState};
 use crate::lineage::{Branch, Lineage};
 use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
+use crate::meeting::BranchMerge;
 use crate::mix::SetProgress;
 use crate::next_release;
 use crate::pin::{PinError, PinnedVersion, Pins};
 use crate::planted::{self, Bug};
 use crate::roster::{Credential, Roster, RosterError, SignedDecision, Strangers};
+use crate::set_aside::{SET_ASIDE_MAX, SetAside};
 use crate::signed::Verifier;
 pub use crate::step::{EvalScore, EvaluationCompleted, StepCommitted, StepMetrics};
 use crate::time::Timestamp;
@@ -124,6 +126,13 @@ pub enum ControlEntry {
         /// The cause in words.
         cause: String,
     },
+    /// The leader takes over what only a branch has that lost against this one.
+    BranchMerged(Box<BranchMerge>),
+    /// An owner deletes a version that was set aside.
+    SetAsideDeleted {
+        /// Its [`SetAside::name`].
+        name: String,
+    },
     /// An entry that only newer releases know.
     #[serde(other)]
     Newer,
@@ -150,6 +159,7 @@ impl ControlEntry {
             Self::ModelCreated { weights, .. } => weights.layout().revision(),
             Self::JobSubmitted { spec, .. } => spec.revision(),
             Self::JobFailed { .. } => crate::wire::AGENTS_REVISION,
+            Self::BranchMerged(_) | Self::SetAsideDeleted { .. } => crate::wire::MEETING_REVISION,
             Self::StepCommitted(step) => step.revision(),
             Self::EvaluationCompleted(evaluation) => evaluation.revision(),
             _ => 0,
@@ -280,6 +290,9 @@ pub enum Refusal {
     /// A pin is refused.
     #[error(transparent)]
     Pin(#[from] PinError),
+    /// No more versions can be set aside.
+    #[error("a model keeps at most {SET_ASIDE_MAX} versions set aside: delete some with `starling checkpoint unpin`")]
+    TooMuchSetAside,
 }
 
 /// The weights that a job's policy is compared with, or that its adapters lie on.
@@ -298,7 +311,7 @@ pub struct Reference {
 pub struct ModelState {
     /// The group's branch, and the branches that it came out of.
     pub lineage: Lineage,
-    /// Members of the earlier branches when those were left: only they may lead a node from this branch into another.
+    /// Members of the earlier branches when those were left: a node of release 0.5.0 follows only them into another.
     pub kin: BTreeSet<NodeId>,
     /// The model's name; `None` before the log's first entry.
     pub model: Option<ModelName>,
@@ -342,6 +355,10 @@ pub struct ModelState {
     pub consumed_window: Option<ConsumedWindow>,
     /// The versions that are kept by name.
     pub pins: Pins,
+    /// The versions of branches that did not go on, in the order in which they were set aside.
+    pub set_aside: Vec<SetAside>,
+    /// The names of those that an owner has deleted, which a member that returns late must not bring back.
+    pub set_aside_deleted: BTreeSet<String>,
 }
 
 impl ModelState {
@@ -421,6 +438,7 @@ impl ModelState {
         let reference = reference.filter(|first| self.served_manifests().all(|served| served != *first));
         let agents = self.agents.manifests();
         let pinned = self.pins.iter().flat_map(|(_, pin)| pin.manifests());
+        let pinned = pinned.chain(self.set_aside.iter().flat_map(SetAside::manifests));
         let pinned = pinned.filter(|pinned| self.served_manifests().all(|served| served != *pinned));
         weights.chain(optimizer).chain(reference).chain(self.files.values()).chain(agents).chain(tasks).chain(pinned)
     }
@@ -583,7 +601,7 @@ impl ModelState {
                 self.files.clear();
                 (self.weights, self.weights_delta) = (None, None);
                 (self.optimizer_state, self.reference) = (None, None);
-                (self.agents, self.pins) = Default::default();
+                (self.agents, self.pins, self.set_aside) = Default::default();
                 self.dropped = true;
             }
             ControlEntry::OptimizerStateKept { version, state, holders } => {
@@ -617,6 +635,8 @@ impl ModelState {
                 }
                 return Ok(done(self.pins.set(name, pin.as_deref())?));
             }
+            ControlEntry::BranchMerged(merge) => return self.apply_merge(log_term, merge),
+            ControlEntry::SetAsideDeleted { name } => return Ok(done(self.delete_set_aside(name))),
             ControlEntry::Newer => return Err(Refusal::Newer),
         }
         Ok(Applied::Yes)

@@ -1,8 +1,7 @@
 //! Branches of a model's history, and how they follow from each other.
 //!
 //! A group whose quorum is lost for good goes on in a new *branch*, opened by one of its survivors. Two parts that
-//! cannot see each other may both open one; when they meet, the greater branch (by [`Ord`]) stays. See
-//! `docs/internals/consensus.md`.
+//! cannot see each other may both open one; [`crate::meeting`] decides which one goes on.
 
 use crate::ids::{Hash, NodeId, PolicyVersion, Term};
 use schemars::JsonSchema;
@@ -14,7 +13,7 @@ pub(crate) const COUNT_BITS: u32 = 28;
 /// Bits that tell branches of one generation apart.
 const OPENER_BITS: u32 = 17;
 
-/// One branch of a model's history. When two branches meet, the greater one stays.
+/// One branch of a model's history. A node leaves its branch only for a greater one.
 ///
 /// Every field is settled when the branch is opened, so the order of two branches never changes: a node's branches only
 /// grow, and it never returns to one that it left.
@@ -30,7 +29,15 @@ pub struct Branch {
     pub opened_by: NodeId,
 }
 
+/// The generation from which on the status warns that they will run out.
+const GENERATIONS_WARNED_FROM: u8 = 128;
+
 impl Branch {
+    /// The number of generations that can still follow this one, once half of them are used.
+    #[must_use]
+    pub fn few_generations_left(&self) -> Option<u8> {
+        (self.generation >= GENERATIONS_WARNED_FROM).then_some(u8::MAX - self.generation)
+    }
     /// The number above the count in this branch's versions and terms: 8 bits of generation, 17 of blake3 of the
     /// opener. 0 for generation 0.
     #[must_use]

@@ -39,9 +39,17 @@ pub struct PinnedVersion {
 impl PinnedVersion {
     /// The manifests whose chunks must not get lost.
     pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
-        let adapted = self.adapters.iter().flat_map(|adapters| [&adapters.patch, &adapters.base]);
-        adapted.chain(self.adapters.is_none().then_some(&self.weights))
+        stored_manifests(&self.weights, self.adapters.as_ref())
     }
+}
+
+/// What is stored of a version: its adapters with their base, or else its weights.
+pub(crate) fn stored_manifests<'a>(
+    weights: &'a Manifest,
+    adapters: Option<&'a DeltaManifest>,
+) -> impl Iterator<Item = &'a Manifest> {
+    let adapted = adapters.into_iter().flat_map(|adapters| [&adapters.patch, &adapters.base]);
+    adapted.chain(adapters.is_none().then_some(weights))
 }
 
 /// Why a version is not pinned.

@@ -62,11 +62,15 @@ pub enum Bug {
     ContributeAtOldAdapters,
     /// A leader asks volunteers for parts of the gradient.
     AskVolunteersForParts,
+    /// Of two branches that meet, the greater one goes on, however few steps it has.
+    IgnoreTraining,
+    /// The newest weights of a branch that ends are not set aside.
+    SetNothingAside,
 }
 
 impl Bug {
     /// Every bug, in the order of definition.
-    pub const ALL: [Self; 28] = [
+    pub const ALL: [Self; 30] = [
         Self::AcknowledgeBeforePersist,
         Self::SkipFencing,
         Self::ConsumeBeforeCommit,
@@ -95,6 +99,8 @@ impl Bug {
         Self::RepeatAddedParts,
         Self::ContributeAtOldAdapters,
         Self::AskVolunteersForParts,
+        Self::IgnoreTraining,
+        Self::SetNothingAside,
     ];
 }
 

@@ -12,6 +12,7 @@
 mod decision;
 mod grant;
 mod interim;
+mod merge;
 mod trust;
 
 pub use decision::{Change, Decision, SignedDecision, Whom};
@@ -452,6 +453,10 @@ impl Roster {
 
     fn changed(&mut self) {
         self.revision += 1;
+        self.forget_oldest();
+    }
+
+    fn forget_oldest(&mut self) {
         while self.shut_out.len() > REMEMBERED_MAX {
             let first = self.shut_out.iter().min_by_key(|(node, at)| (**at, **node)).map(|(node, _)| *node);
             first.map(|node| self.shut_out.remove(&node));

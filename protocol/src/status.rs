@@ -11,6 +11,7 @@ use crate::lineage::Lineage;
 use crate::manifest::{DeltaManifest, Layout, Manifest};
 use crate::pin::Pins;
 use crate::record::Fitness;
+use crate::set_aside::SetAside;
 use crate::shared_step::StepShares;
 use crate::time::Timestamp;
 use crate::volunteers::{ExcludedCalls, VolunteerStatus};
@@ -77,6 +78,12 @@ pub struct ModelStatus {
     /// clients, and any other node its own.
     #[serde(default)]
     pub excluded_calls: ExcludedCalls,
+    /// The versions of branches that did not go on.
+    #[serde(default)]
+    pub set_aside: Vec<SetAside>,
+    /// What a meeting with another branch waits for on this node, in words.
+    #[serde(default)]
+    pub meeting: Option<String>,
 }
 
 /// What a running job lacks so that its next step comes.

@@ -2,6 +2,7 @@
 
 mod agentjet;
 mod bad_input;
+mod branches;
 mod caller;
 mod coding_agents;
 mod dashboard;

@@ -36,6 +36,7 @@ impl Inbound for Dispatch {
     async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
         let (core, services) = (&self.0, self.0.services());
         let request = Request::decode(service, &body)?;
+        core.note_work(from, &request);
         if let Some(leader) = core.redirect(&request) {
             return Ok(encode(&leader).into());
         }
@@ -98,6 +99,7 @@ impl Inbound for Dispatch {
             (Topic::Nodes, Ok(Gossip::Node(signed))) => core.membership().on_record(&signed, &**core.verifier()),
             // Announcements also come in replies, so the directory checks their permission itself.
             (Topic::Models, Ok(Gossip::Model(a))) => {
+                core.groups().note_branch(&a.model, from, a.branch);
                 let verdict = core.models().on_announcement(from, a.clone());
                 if verdict == Verdict::Accept && !a.dropped {
                     core.groups().on_announcement(&a);
@@ -121,6 +123,25 @@ impl Inbound for Dispatch {
 }
 
 impl NodeCore {
+    /// Tells a group without a leader that `request` needs one, since an idle group opens no new branch.
+    fn note_work(&self, from: NodeId, request: &Request) {
+        let Request::Leader(LeaderCall { model, ask }) = request else { return };
+        let groups = self.groups();
+        let is_leaderless = || groups.leadership(model).is_some_and(|view| view.borrow().leader.is_none());
+        let Some(state) = groups.state(model).filter(|_| ask.is_work() && is_leaderless()) else { return };
+        let state = state.get();
+        let level = groups.level_for(model, from);
+        let counts = match ask {
+            Ask::Job(_) => {
+                state.running_job().is_some() && Action::RunEpisodes.permission().is_granted(level, state.strangers())
+            }
+            _ => level >= Level::Invited,
+        };
+        if counts {
+            groups.note_work(model);
+        }
+    }
+
     /// Names the leader for a request that only the leader serves, whose roster is the newest.
     fn redirect(&self, request: &Request) -> Option<LeaderReply> {
         let Request::Leader(LeaderCall { model, ask }) = request else { return None };
@@ -131,7 +152,7 @@ impl NodeCore {
             // Every voter heeds an owner's decision.
             Ask::Propose { .. } => view.is_none() || other.is_some() && request.action().0 != Action::Decide,
             Ask::Status | Ask::NextVersion { .. } | Ask::LeaseClock => view.is_none(),
-            Ask::Join { .. } | Ask::Survey => false,
+            Ask::Join { .. } | Ask::Survey | Ask::Meet { .. } | Ask::Resign => false,
         };
         is_elsewhere.then_some(LeaderReply::NotLeader(other))
     }
@@ -196,6 +217,8 @@ impl NodeCore {
         match ask {
             Ask::Join { lineage } => self.on_join(from, &model, &lineage).await,
             Ask::Survey => Ok(LeaderReply::MemberState(groups.on_survey(from, &model).await)),
+            Ask::Meet { branch, pause } => Ok(groups.on_meet(from, &model, branch, pause).await),
+            Ask::Resign => Ok(groups.on_resign(from, &model).await),
             Ask::Propose { entry } => Ok(groups.on_propose(from, &model, *entry).await),
             Ask::LeaseClock => Ok(self.leader(&model).map_or_else(no_leader, |l| LeaderReply::LeaseClock(l.now()))),
             Ask::Status => Ok(self.status_for(from, &model)),

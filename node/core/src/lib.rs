@@ -28,6 +28,7 @@ pub mod rollouts;
 pub mod runtime;
 mod services;
 mod slow_peers;
+mod stopping;
 mod task;
 pub mod task_sets;
 mod transfer_error;

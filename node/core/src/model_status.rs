@@ -76,6 +76,8 @@ impl NodeCore {
             servers: state.servers.clone(),
             layout: state.layout,
             pins: state.pins.clone(),
+            set_aside: state.set_aside.clone(),
+            meeting: self.groups().meeting_wait(model),
             excluded_calls: leader.as_ref().and_then(|l| l.excluded_calls()).or_else(own_excluded).unwrap_or_default(),
             volunteers: leader.filter(|_| view.is_self).map(|l| l.volunteers()).unwrap_or_default(),
         }
@@ -90,7 +92,7 @@ impl NodeCore {
         let mut status = self.model_status(model);
         if self.groups().level_for(model, peer) < Level::Invited {
             let state = state.get();
-            (status.optimizer_state, status.pins) = Default::default();
+            (status.optimizer_state, status.pins, status.set_aside, status.meeting) = Default::default();
             status.activity.doing.clone_from(&status.activity.redacted);
             status.agents.redact();
             if let Some(ledger) = &mut status.ledger {

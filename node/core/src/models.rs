@@ -42,6 +42,8 @@ const QUIET: Duration = Duration::from_secs(6);
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 /// An owner's decision is told to a model's voters so long after its leader got it. Usually the log has it by then.
 const TELL_AFTER: Duration = Duration::from_secs(1);
+/// The most servers that a call tries when all voters are gone. They pass the news on to each other in their surveys.
+const SURVIVORS_ASKED: usize = 5;
 
 /// No leader answered. Every text says which nodes were asked.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -361,6 +363,12 @@ impl Models {
         }
         let limit = if matches!(ask, Ask::Propose { .. }) { PROPOSE_LIMIT } else { LEADER_LIMIT };
         let mut order = self.group_of(model);
+        if ask.is_work() && !order.iter().any(|voter| self.membership.is_live(*voter)) {
+            // Servers without a vote go on in a new branch only if they hear that there is work.
+            let mut servers = self.membership.live_servers();
+            servers.retain(|server| self.authorization.level_for(model, *server) >= Level::Invited);
+            order.splice(..0, servers.into_iter().take(SURVIVORS_ASKED));
+        }
         let body = encode(&LeaderCall { model: model.clone(), ask });
         let mut tried = String::new();
         let mut asked = BTreeSet::new();

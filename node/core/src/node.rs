@@ -175,7 +175,14 @@ impl NodeCore {
         let models = Models::new(transport.clone(), membership.clone(), authorization.clone());
         let blobs = Blobs::new(store.clone(), transport.clone());
         let members = (membership.clone(), authorization.clone());
-        let groups = Groups::start(transport.clone(), watched, members, config.groups, config.seed, shutdown.clone());
+        let groups = Groups::start(
+            transport.clone(),
+            (watched, blobs.clone()),
+            members,
+            config.groups,
+            config.seed,
+            shutdown.clone(),
+        );
         let invited = groups.invited().clone();
         let rollouts = Rollouts::start(
             store.clone(),
@@ -488,6 +495,7 @@ impl NodeCore {
             let order = match self.services.second_holders(model, key, &manifests) {
                 Ok(order) if order.is_empty() => return Ok(vec![self.node()]),
                 Err(_) if first_failure.get_or_insert_with(Instant::now).elapsed() < DEATH_KNOWN_WITHIN => {
+                    self.services.groups.note_work(model);
                     sleep(PLACE_AGAIN).await;
                     continue;
                 }

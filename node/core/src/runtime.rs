@@ -9,6 +9,7 @@ use std::convert::Infallible;
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::task::{Poll, Waker};
 use std::time::Duration;
 
 use openraft::{AsyncRuntime, OptionalSend};
@@ -40,6 +41,8 @@ struct ScopeInner {
     /// Additional time of every [`blocking`], microseconds.
     blocking_delay_us: AtomicU64,
     plays_next_release: AtomicBool,
+    /// While the node is suspended, the tasks that would have run.
+    suspended: Mutex<Option<Vec<Waker>>>,
 }
 
 impl NodeScope {
@@ -53,6 +56,7 @@ impl NodeScope {
             crashed: AtomicBool::new(false),
             blocking_delay_us: AtomicU64::new(0),
             plays_next_release: AtomicBool::new(false),
+            suspended: Mutex::new(None),
         }))
     }
     /// The scope of the running task.
@@ -74,7 +78,15 @@ impl NodeScope {
         F: Future + Send + 'static,
         F::Output: Send + 'static,
     {
-        let handle = tokio::spawn(SCOPE.scope(self.clone(), future));
+        let node = self.0.clone();
+        let mut future = Box::pin(SCOPE.scope(self.clone(), future));
+        let handle = tokio::spawn(std::future::poll_fn(move |context| {
+            if let Some(waiting) = &mut *node.suspended.lock() {
+                waiting.push(context.waker().clone());
+                return Poll::Pending;
+            }
+            future.as_mut().poll(context)
+        }));
         if self.0.crashed.load(Ordering::Acquire) {
             handle.abort();
         }
@@ -92,6 +104,11 @@ impl NodeScope {
         let alive = tasks.iter().filter(|t| !t.is_finished()).count();
         tasks.iter().for_each(AbortHandle::abort);
         alive
+    }
+    /// Stops all tasks of the node while its clock goes on, as SIGSTOP does, or lets them continue.
+    pub fn set_suspended(&self, is_suspended: bool) {
+        let waiting = std::mem::replace(&mut *self.0.suspended.lock(), is_suspended.then(Vec::new));
+        waiting.into_iter().flatten().for_each(Waker::wake);
     }
     /// Makes every [`blocking`] take this much longer from now on, as a slow disk does.
     pub fn delay_blocking(&self, by: Duration) {

@@ -88,6 +88,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Action::PlaceChunks => blobs(BlobCall::Hold { manifests: Vec::new(), from, delta: None }),
         Action::ReadHistory => question(ModelsCall::Steps { model: model(), from: PolicyVersion(1) }),
         Action::ReadUnreached => question(ModelsCall::Unreached),
+        Action::Resign => ask(Ask::Resign),
         Action::CallIntoGroup => ask(Ask::Join { lineage: Lineage::default() }),
         Action::Survey => ask(Ask::Survey),
         Action::Stand => raft(&RaftRequest::Vote(fields)),

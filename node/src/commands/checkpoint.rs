@@ -51,11 +51,14 @@ pub async fn export_command(
 /// When the node cannot be asked.
 pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     let (mut all, mut pins) = (Vec::new(), BTreeMap::new());
+    let mut set_aside = BTreeMap::new();
     for view in client.fetch(routes::STATUS).await?.models {
-        pins.insert(view.model.clone(), view.replica.map(|replica| replica.pins).unwrap_or_default());
+        let replica = view.replica.unwrap_or_default();
+        pins.insert(view.model.clone(), replica.pins);
+        set_aside.insert(view.model.clone(), replica.set_aside);
         all.push(client.call(routes::STEPS.at(&view.model), &StepsQuery::default()).await?);
     }
-    print(json, &serde_json::json!({ "models": all, "pins": pins }), || {
+    print(json, &serde_json::json!({ "models": all, "pins": pins, "set_aside": set_aside }), || {
         let mut lines = Vec::new();
         for list in &all {
             for step in &list.steps {
@@ -73,6 +76,9 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
                 };
                 lines.push(format!("{model}  version {version:>5}  pinned as {model}@{name}{also}"));
             }
+        }
+        for (model, versions) in &set_aside {
+            lines.extend(versions.iter().map(|version| format!("{model}  set aside: {}", version.describe(model))));
         }
         if lines.is_empty() { "no committed steps in this node's store".into() } else { lines.join("\n") }
     })

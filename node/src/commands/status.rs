@@ -131,6 +131,14 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     let term = view.term.map_or("-".into(), |term| term.to_string());
     let mut rows = vec![("model", format!("{}, version {version}, term {term}{leads}", view.model))];
     rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
+    if let Some(replica) = &view.replica {
+        rows.extend(replica.meeting.iter().map(|wait| ("branches", format!("two branches have met: {wait}"))));
+        rows.extend(replica.line.few_generations_left().map(|left| {
+            let advice = "`starling model copy` makes a model that starts again at generation 0";
+            ("branches", format!("the model can open only {left} more generations after losing its quorum; {advice}"))
+        }));
+        rows.extend(replica.set_aside.iter().map(|version| ("set aside", version.describe(&view.model))));
+    }
     if let Some(ledger) = view.led().and_then(|led| led.ledger.as_ref()) {
         rows.extend(ledger.bottleneck.map(|bottleneck| ("speed", format!("limited by {bottleneck}"))));
         rows.extend(shares(&ledger.last_step).into_iter().map(|text| ("server", text)));

@@ -8,6 +8,7 @@ use crate::deployment::{BundleId, Offer};
 use crate::episode::AgentFailure;
 use crate::ids::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId, Term};
 use crate::lineage::{Branch, Lineage};
+use crate::meeting::BranchSummary;
 use crate::status::ModelStatus;
 use crate::time::Timestamp;
 use crate::volunteers::Fault;
@@ -48,7 +49,7 @@ pub enum Ask {
         /// The proposed entry; every replica checks its signature, if it has one.
         entry: Box<Verbatim<ControlEntry>>,
     },
-    /// Take part in this branch of the model's group; a node in a lesser branch leaves that.
+    /// Take part in this branch of the model's group; a node in a lesser branch leaves that once both have met.
     Join {
         /// The sender's branch with its history.
         lineage: Lineage,
@@ -63,6 +64,29 @@ pub enum Ask {
     },
     /// The time by the clock with which this member ends leases, see [`EpisodeId::lease_end`].
     LeaseClock,
+    /// Send me the summary of your branch, and compare it with mine if that is another one.
+    Meet {
+        /// The caller's branch.
+        branch: Branch,
+        /// Whether the member is to commit no step for some seconds, because the caller is about to decide the meeting.
+        pause: bool,
+    },
+    /// To the leader of two voters: I am stopping, so go on without my vote.
+    Resign,
+}
+
+impl Ask {
+    /// Whether the caller waits for a leader: a client that wants episodes, or a user's command.
+    #[must_use]
+    pub fn is_work(&self) -> bool {
+        matches!(
+            self,
+            Self::Propose { .. }
+                | Self::Job(
+                    JobAsk::Claim { .. } | JobAsk::ClaimForTask | JobAsk::ClaimGroup | JobAsk::Collection { .. }
+                )
+        )
+    }
 }
 
 /// What clients ask of the leader of a job.
@@ -201,6 +225,8 @@ pub struct MemberState {
     pub able: bool,
     /// Milliseconds until the member agrees to a new generation; `None` if it never does.
     pub willing_in_ms: Option<u64>,
+    /// Whether a client, a command or a supervised job waits for a leader, as far as the member knows.
+    pub has_work: bool,
 }
 
 /// Answers of a voter.
@@ -240,4 +266,6 @@ pub enum LeaderReply {
     LeaseClock(Timestamp),
     /// Answer to [`JobAsk::TaskLine`].
     TaskLine(serde_bytes::ByteBuf),
+    /// Answer to [`Ask::Meet`]; `None` from a node that has no history of the model.
+    Summary(Option<Box<BranchSummary>>),
 }

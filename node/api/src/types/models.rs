@@ -1,13 +1,16 @@
 //! Models, their Raft groups, and exports.
 
+use crate::terminal::plain;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_protocol::deployment::DeploymentsReport;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
+use starling_protocol::set_aside::SetAside;
 use starling_protocol::status::{Activity, JobStatus, LedgerStatus, ModelStatus};
 use starling_protocol::volunteers::{ExcludedCalls, VolunteerStatus};
+use starling_protocol::words::count;
 use starling_protocol::{Branch, JobId, ModelName, NodeId, PolicyVersion, Term};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -109,6 +112,41 @@ pub struct Replica {
     /// The pinned versions by name.
     #[serde(default)]
     pub pins: BTreeMap<String, PolicyVersion>,
+    /// The versions that are kept from branches that did not go on.
+    #[serde(default)]
+    pub set_aside: Vec<SetAsideVersion>,
+    /// What a meeting with another branch is waiting for on this node.
+    #[serde(default)]
+    pub meeting: Option<String>,
+}
+
+/// A version of a branch that did not go on. It is kept until an owner deletes it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct SetAsideVersion {
+    /// Its name, which works wherever the name of a pin does.
+    pub name: String,
+    /// Its number in its own branch.
+    pub version: PolicyVersion,
+    /// The number of its steps that the model's history does not have.
+    pub steps: u64,
+}
+
+impl SetAsideVersion {
+    #[must_use]
+    pub fn list(versions: &[SetAside]) -> Vec<Self> {
+        versions.iter().map(|it| Self { name: it.name(), version: it.version, steps: it.steps }).collect()
+    }
+
+    /// What the version is, and the command that makes a model of it.
+    #[must_use]
+    pub fn describe(&self, model: &ModelName) -> String {
+        let Self { name, version, steps } = self;
+        let what = match steps {
+            0 => "which another branch had pinned".to_owned(),
+            _ => format!("with {} of a branch that did not go on", count(*steps, "step")),
+        };
+        format!("version {version}, {what}; `starling model copy {model}@{} NEW_NAME` makes a model of it", plain(name))
+    }
 }
 
 impl ModelView {
@@ -132,6 +170,8 @@ impl ModelView {
             ledger: status.ledger,
             jobs: status.jobs,
             pins: status.pins.iter().map(|(name, pin)| (name.clone(), pin.version)).collect(),
+            set_aside: SetAsideVersion::list(&status.set_aside),
+            meeting: status.meeting,
         });
         Self { model, member, version, term, leader, volunteers, excluded_calls, replica }
     }
@@ -179,6 +219,9 @@ pub struct LeaderReport {
     pub ledger: Option<LedgerStatus>,
     #[serde(default)]
     pub volunteers: Vec<VolunteerStatus>,
+    /// The versions that are kept from branches that did not go on.
+    #[serde(default)]
+    pub set_aside: Vec<SetAsideVersion>,
 }
 
 impl ModelDetails {

@@ -75,6 +75,7 @@ actions! {
     AnnounceModel: Member, "announce models";
     CallIntoGroup: Member, "call this node into a group";
     Survey: Member, "survey the group of {}";
+    Resign: Member, "give up its vote for {}";
     Stand: Member, "be elected leader of {}";
     Lead: Member, "lead {}";
     CreateModel: Member, "create {}";
@@ -165,7 +166,8 @@ fn action_of(ask: &Ask) -> Action {
         Ask::Job(JobAsk::Abort { .. } | JobAsk::AgentFailed { .. }) => Action::GiveBack,
         Ask::Job(JobAsk::VolunteerFailed { .. }) => Action::ReportVolunteer,
         Ask::Join { .. } => Action::CallIntoGroup,
-        Ask::Survey => Action::Survey,
+        Ask::Survey | Ask::Meet { .. } => Action::Survey,
+        Ask::Resign => Action::Resign,
         Ask::Propose { entry } => match &***entry {
             ControlEntry::ModelCreated { .. } => Action::CreateModel,
             // I13: whoever submits a job names who deploys programs to all clients.
@@ -175,7 +177,7 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::ModelMoved { .. } => Action::MoveModel,
             ControlEntry::ModelDropped => Action::DropModel,
             ControlEntry::ModelUpgraded => Action::UpgradeModel,
-            ControlEntry::VersionPinned { .. } => Action::PinVersion,
+            ControlEntry::VersionPinned { .. } | ControlEntry::SetAsideDeleted { .. } => Action::PinVersion,
             ControlEntry::Decided(_) => Action::Decide,
             // The leader refuses it with the advice to update.
             ControlEntry::Newer => Action::SubmitJob,
@@ -185,6 +187,7 @@ fn action_of(ask: &Ask) -> Action {
             | ControlEntry::EvaluationCompleted(_)
             | ControlEntry::OptimizerStateKept { .. }
             | ControlEntry::JobFailed { .. }
+            | ControlEntry::BranchMerged(_)
             | ControlEntry::AgentWithdrawn { .. }
             | ControlEntry::AgentPromoted { .. }
             | ControlEntry::RosterFounded { .. }

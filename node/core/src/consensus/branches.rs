@@ -1,4 +1,4 @@
-//! A group whose quorum is lost for good goes on in a new branch; a node whose branch met a greater one joins that.
+//! A group whose quorum is lost for good goes on in a new branch; a node whose branch lost a meeting joins the winner.
 //!
 //! Both end the run of the group on this node, change what the store says in one synced batch, and start it again: a
 //! crash leaves the one branch or the other. See "Permanent quorum loss" in `docs/internals/consensus.md`.
@@ -8,9 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use bytes::Bytes;
-use starling_protocol::codec::encode;
-use starling_protocol::wire::{Ask, LeaderCall, LeaderReply, MemberState};
+use starling_protocol::wire::{Ask, LeaderReply, MemberState};
 use starling_protocol::{Branch, ModelName, NodeId, PolicyVersion, Term};
 use tokio::time::{Instant, sleep};
 
@@ -25,8 +23,17 @@ use super::view::LeaderView;
 
 /// How often a member without a leader asks the others for their state: one small call to each live member.
 pub(super) const SURVEY_EVERY: Duration = Duration::from_secs(2);
+/// How long a request that found no leader counts as work. A client may try four dead voters before it asks again.
+const WORK_REMEMBERED: Duration = Duration::from_secs(30);
 
 impl Groups {
+    /// Notes that a client or a command needs a leader of `model`.
+    pub fn note_work(&self, model: &ModelName) {
+        if let Some(group) = self.group(model) {
+            *group.work_seen_at.lock() = Some(Instant::now());
+        }
+    }
+
     /// Looks after a group that has no leader: decides whether it waits or goes on in a new branch, and opens that
     /// branch if it is due and this node's to open.
     pub(super) async fn tend_branch(self: Arc<Self>, group: Arc<Group>) {
@@ -65,8 +72,8 @@ impl Groups {
         }
     }
 
-    fn leaderless(&self, group: &Group) -> Duration {
-        group.leaderless_since.lock().elapsed()
+    pub(super) fn leaderless(&self, group: &Group) -> Duration {
+        group.leaderless.lock().elapsed()
     }
 
     /// This node's branch, log and leader in the group, as it tells them in a survey.
@@ -83,6 +90,8 @@ impl Groups {
             leader: view.leader,
             able: group.unfit.lock().is_none(),
             willing_in_ms: left.map(|d| u64::try_from(d.as_millis()).unwrap_or(u64::MAX)),
+            has_work: group.work_seen_at.lock().is_some_and(|at| at.elapsed() < WORK_REMEMBERED)
+                || state.running_job().is_some_and(|job| job.spec.supervised),
         }
     }
 
@@ -96,25 +105,24 @@ impl Groups {
         Some(self.member_state(&group).await)
     }
 
+    /// The live members that have a say, without this node.
+    pub(super) fn other_live_members(&self, group: &Group) -> Vec<NodeId> {
+        let counts =
+            |node: &NodeId| *node != self.node && self.membership.is_live(*node) && self.is_authorized(group, *node);
+        group.metrics().membership_config.membership().nodes().map(|(node, _)| *node).filter(counts).collect()
+    }
+
     /// Asks every live member that has a say for its state.
-    async fn survey(&self, group: &Group) -> Survey {
+    pub(super) async fn survey(&self, group: &Group) -> Survey {
         let m = group.metrics();
-        let live: BTreeSet<_> = self.membership.live().into_iter().collect();
-        let members = m.membership_config.membership().nodes().map(|(n, _)| *n);
-        let counts = |n: &NodeId| *n != self.node && live.contains(n) && self.is_authorized(group, *n);
-        let others: Vec<NodeId> = members.filter(counts).collect();
-        let body = Bytes::from(encode(&LeaderCall { model: group.model.clone(), ask: Ask::Survey }));
-        let asked = others.into_iter().map(|node| {
-            let body = body.clone();
-            async move {
-                let message = match self.leader_call(node, body).await {
-                    // A member that left the group, or lost its disk and kept its key, has no part in the survey.
-                    Ok(LeaderReply::MemberState(state)) => Ok(state?),
-                    Ok(other) => Err(MemberError::UnexpectedReply(Box::new(other))),
-                    Err(why) => Err(why),
-                };
-                Some((node, message))
-            }
+        let asked = self.other_live_members(group).into_iter().map(|node| async move {
+            let message = match self.ask_member(group, node, Ask::Survey).await {
+                // A member that left the group, or lost its disk and kept its key, has no part in the survey.
+                Ok(LeaderReply::MemberState(state)) => Ok(state?),
+                Ok(other) => Err(MemberError::UnexpectedReply(Box::new(other))),
+                Err(why) => Err(why),
+            };
+            Some((node, message.inspect(|state| self.note_branch(&group.model, node, state.branch))))
         });
         let answers = futures::future::join_all(asked).await;
         let own = self.member_state(group).await;
@@ -126,16 +134,19 @@ impl Groups {
         Survey { node: self.node, own, voters, outcasts, others }
     }
 
-    async fn open_branch(
+    pub(super) async fn open_branch(
         self: &Arc<Self>,
         group: &Arc<Group>,
         survivors: usize,
         known: u8,
     ) -> Result<Branch, GroupError> {
         let opener = (self.node, Seat { store: self.store_id });
-        let lineage = self.change_branch(group, move |disk| disk.open_branch(opener, known, survivors)).await?;
-        tracing::warn!(model = %group.model, line = %lineage.branch, survivors, "this node opened a new generation");
-        Ok(lineage.branch)
+        let open = move |disk: &Disk| {
+            let branch = disk.open_branch(opener, known, survivors)?.branch;
+            tracing::warn!(model = %disk.group(), line = %branch, survivors, "this node opened a new generation");
+            Ok(branch)
+        };
+        self.change_branch(group, open).await
     }
 
     /// Opens a new branch now, as an operator asks: without the wait, and though a member may be set never to do it.
@@ -189,9 +200,12 @@ impl Groups {
         }
         let disk = Disk::new(Arc::new(self.store.clone()), model.clone());
         let changed = disk.run(change).await.map_err(|source| GroupError::Store { model: model.clone(), source });
-        if let Err(error) = self.run(&model, group.leadership.clone(), group.state.clone()).await {
-            tracing::warn!(%model, %error, "the group does not start over yet");
-            drop(self.scope.spawn(self.clone().run_later(group)));
+        match self.run(&model, group.leadership.clone(), group.state.clone()).await {
+            Ok(next) => self.pass_on_rivals(&group, &next),
+            Err(error) => {
+                tracing::warn!(%model, %error, "the group does not start over yet");
+                drop(self.scope.spawn(self.clone().run_later(group)));
+            }
         }
         changed
     }

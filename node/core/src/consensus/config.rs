@@ -40,8 +40,7 @@ pub struct GroupConfig {
     /// Default 10 s: a node whose connection comes and goes is noticed within 3 s each time, so it never gets there.
     pub transfer_after: Duration,
     /// How long a quorum must have been lost before this node agrees to a new generation without it; `None`: never.
-    /// A part that opens one wins over a part that trained on, so it must be longer than any partition that is to heal
-    /// by itself. Default 15 min.
+    /// Default 15 min.
     pub generation_after: Option<Duration>,
     /// Whether this node votes but never leads.
     pub witness: bool,

@@ -241,6 +241,12 @@ impl Disk {
         };
         let mut batch = Batch::new();
         let given_up = self.give_up_lost_weights(&mut applied.state, &taken_over)?;
+        if let Some(newest) = given_up.first() {
+            tracing::warn!(
+                model = %self.group(), from = %newest.version, to = %applied.state.version,
+                "the weights of the newest steps are lost: the new generation goes on from the newest that are here"
+            );
+        }
         if applied.state.version < fork {
             let shorter = before.opened(applied.state.version, known, survivors, opener);
             lineage = shorter.map_err(io::Error::other)?;
@@ -276,11 +282,14 @@ impl Disk {
 
     /// Goes back to the newest step whose weights lie here, if there is one, and returns those after it, newest first.
     /// `taken_over` are the steps that are not in the store yet.
-    fn give_up_lost_weights(
+    pub(super) fn give_up_lost_weights(
         &self,
         state: &mut ModelState,
         taken_over: &[StepCommitted],
     ) -> io::Result<Vec<StepCommitted>> {
+        if state.dropped {
+            return Ok(Vec::new());
+        }
         let store = self.log.store();
         let lies_here = |m: &Manifest| blobs::is_held(store, m).map_err(failed);
         let can_be_made = |d: &DeltaManifest| Ok::<_, io::Error>(lies_here(&d.base)? && lies_here(&d.patch)?);
@@ -306,10 +315,6 @@ impl Disk {
         while let Some(step) = optimizer.take_if(|s| s.optimizer_state.is_none()) {
             optimizer = step_to(step.parent)?;
         }
-        tracing::warn!(
-            model = %self.group(), from = %state.version, to = %newest_here.version,
-            "the weights of the newest steps are lost: the new generation goes on from the newest that are here"
-        );
         state.go_back(&newest_here, &given_up, optimizer.as_ref());
         Ok(given_up)
     }

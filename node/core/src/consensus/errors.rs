@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use openraft::errors::{ClientWriteError, RaftError};
 use starling_protocol::codec::DecodeError;
+use starling_protocol::control::Refusal;
 use starling_protocol::job::JobError;
 use starling_protocol::roster::RosterError;
 use starling_protocol::wire::LeaderReply;
@@ -13,6 +14,7 @@ use starling_storage::StoreError;
 use starling_transport::CallError;
 
 use super::type_config::TypeConfig;
+use crate::blobs::BlobError;
 
 /// A group could not be opened. Nothing was started.
 #[derive(Debug, thiserror::Error)]
@@ -43,9 +45,12 @@ pub enum JoinError {
     /// The group exists, and the inviter is not in it. The inviter's fault, or its announcement is on the way.
     #[error("{from} is not known here as a member of the group of {model}")]
     NotAMember { from: NodeId, model: ModelName },
-    /// This node is in a greater branch, which the inviter's is going to join.
+    /// This node is in a greater branch.
     #[error("{model} is in {ours} here; {from} speaks for {theirs}")]
     LesserBranch { from: NodeId, model: ModelName, theirs: Branch, ours: Branch },
+    /// This node is in a lesser branch, which has not lost a meeting yet. Retryable.
+    #[error("this node leaves its branch of {model} only after both were compared and its own versions are set aside")]
+    NotCompared { model: ModelName },
     /// The inviter called this node into as many groups as it may.
     #[error("{from} called this node into {max} groups already")]
     TooMany { from: NodeId, max: usize },
@@ -58,7 +63,7 @@ impl JoinError {
     /// Whether the same invitation may be taken a little later.
     #[must_use]
     pub fn is_retryable(&self) -> bool {
-        matches!(self, Self::UnknownInviter { .. })
+        matches!(self, Self::UnknownInviter { .. } | Self::NotCompared { .. })
     }
 }
 
@@ -101,6 +106,8 @@ pub(super) enum ProposalRefusal {
         "only the `deployers` of the model's job, or its leader's own operator, move or drop it or unpin its versions; they or an owner upgrade it"
     )]
     DeployersOnly,
+    #[error("only an owner of the model deletes versions that were set aside")]
+    OwnersOnly,
     #[error("name: {0} is reserved for the best versions of jobs")]
     ReservedPin(String),
     #[error(transparent)]
@@ -126,6 +133,38 @@ pub enum MemberError {
     /// The reply belongs to another kind of call, which is the node's fault.
     #[error("unexpected reply {0:?}")]
     UnexpectedReply(Box<LeaderReply>),
+    /// The node's model was created separately.
+    #[error("it has a different model of the same name")]
+    OtherModel,
+}
+
+/// What a meeting of two branches waits for. Its next round tries again.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MeetingError {
+    #[error("the branch of {} cannot be compared with this node's: {reason}", node.short())]
+    NoSummary { node: NodeId, reason: MemberError },
+    #[error("the branch of {} ({branch}) wins, and one of its servers has yet to take this node in", node.short())]
+    WinnerNotReady { node: NodeId, branch: Branch },
+    #[error("the branch of {} ({branch}) wins, and has yet to set this node's versions aside; its status says why", node.short())]
+    NotSetAside { node: NodeId, branch: Branch },
+    #[error("the branch of {0} wins, but its release cannot set this node's versions aside: update {0}", node.short())]
+    OutdatedWinner { node: NodeId },
+    #[error("this branch wins, and {} joins it once it has fetched its weights", node.short())]
+    LoserNotReady { node: NodeId },
+    #[error("this branch wins, but has no leader: {0}")]
+    NotOpened(String),
+    #[error("this branch wins, but the model has used all its generations: continue with `starling model copy`")]
+    LastGeneration,
+    #[error("the weights of {}'s branch cannot be fetched: {source}", node.short())]
+    Weights { node: NodeId, source: BlobError },
+    #[error("the versions of {}'s branch are not set aside yet: {source}", node.short())]
+    NotLogged { node: NodeId, source: ProposeError },
+    #[error("the versions of {}'s branch cannot be set aside: {source}", node.short())]
+    Refused { node: NodeId, source: Refusal },
+    #[error("this node's log cannot be read: {0}")]
+    Store(#[from] io::Error),
+    #[error(transparent)]
+    Group(#[from] GroupError),
 }
 
 /// A group's membership was not changed, or not completely. The autopilot plans again in its next round.
@@ -135,6 +174,8 @@ pub(super) enum ChangeError {
     Member(#[from] MemberError),
     #[error(transparent)]
     Raft(Box<RaftError<TypeConfig, ClientWriteError<TypeConfig>>>),
+    #[error("the node is in another branch, which is compared with this one first")]
+    OtherBranch,
     #[error("not within {0:?}")]
     Timeout(Duration),
 }

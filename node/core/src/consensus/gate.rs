@@ -39,7 +39,7 @@ impl Groups {
     }
 
     /// Takes part in this branch of `model`'s group from now on, as `from` asks. This node does not vote of its own
-    /// accord: the branch's leader brings the log. A node in a lesser branch leaves that for good.
+    /// accord: the branch's leader brings the log. A node in a lesser branch leaves that once it has lost a meeting.
     ///
     /// # Errors
     /// [`JoinError`]; then nothing has changed.
@@ -56,17 +56,12 @@ impl Groups {
         let stranger = || JoinError::NotAMember { from, model: model.clone() };
         if let Some(group) = self.group(model) {
             let (theirs, ours) = (lineage.branch, group.lineage.branch);
+            self.note_branch(model, from, theirs);
             if theirs < ours {
                 return Err(JoinError::LesserBranch { from, model: model.clone(), theirs, ours });
             }
             if theirs > ours {
-                if !self.may_lead_away(&group, from, lineage) {
-                    return Err(stranger());
-                }
-                tracing::warn!(%model, from = %from.short(), %ours, %theirs, "this node leaves its line for a greater one");
-                let lineage = lineage.clone();
-                self.change_branch(&group, move |disk| disk.join_branch(&lineage, from)).await?;
-                return Ok(());
+                return self.leave_for(&group, from, lineage).await;
             }
             let known = self.may_speak(&group, from) || (group.is_empty() && self.may_invite(model, from));
             if !known {
@@ -101,24 +96,14 @@ impl Groups {
         self.announced.lock().get(model).is_none_or(|(_, voters)| voters.contains(&from))
     }
 
-    /// Whether `from` may lead this node from its branch into a greater one. A group with a leader gives its members up
-    /// only to a member, to a node of the branches that it came out of, or to a branch that one of those opened. A
-    /// group without a leader gives them up to any server that has a say.
-    fn may_lead_away(&self, group: &Group, from: NodeId, lineage: &Lineage) -> bool {
-        let metrics = group.metrics();
-        let member = |node: NodeId| metrics.membership_config.membership().nodes().any(|(n, _)| *n == node);
-        let works = group.leaderless_since.lock().elapsed() < self.config.patience();
-        let kin = &group.state.get().kin;
-        !works || [from, lineage.branch.opened_by].iter().any(|n| member(*n) || kin.contains(n))
-    }
-
     /// Whether `from`, if it has a say, belongs to the group.
     fn may_speak(&self, group: &Group, from: NodeId) -> bool {
         let metrics = group.metrics();
         let mut members = metrics.membership_config.membership().nodes().map(|(n, _)| *n).peekable();
         // A newcomer has no membership before the first entries are in: several messages of its leader.
         let newcomer = members.peek().is_none();
-        if members.any(|n| n == from) {
+        // A node that was away has a log that may not name its leader yet, and only that leader can bring the rest.
+        if members.any(|n| n == from) || metrics.current_leader == Some(from) {
             return true;
         }
         let heard = group.heard.lock().is_some_and(|at| Instant::now() - at < self.config.election_timeout_max);

@@ -11,8 +11,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::autopilot::Sightings;
+use super::awake::AwakeStopwatch;
 use super::disk::Disk;
+use super::meeting::Meeting;
 use super::network::Incoming;
+use super::resign::Resigned;
 use super::state_machine::StateMachine;
 use super::succession::Reigns;
 use super::type_config::TypeConfig;
@@ -33,8 +36,12 @@ pub(super) struct Group {
     pub(super) heard: Mutex<Option<Instant>>,
     /// A leader that is heard and has no quorum, and the time when its survey last said so.
     pub(super) powerless: Mutex<Option<(NodeId, Instant)>>,
-    /// The time since which no leader is heard.
-    pub(super) leaderless_since: Mutex<Instant>,
+    /// The time for which no leader has been heard.
+    pub(super) leaderless: Mutex<AwakeStopwatch>,
+    /// When a client or a command last needed a leader and found none.
+    pub(super) work_seen_at: Mutex<Option<Instant>>,
+    pub(super) meeting: Mutex<Meeting>,
+    pub(super) resigned: Mutex<Option<Resigned>>,
     /// The last decision on a group without a quorum, in words.
     pub(super) decision: Mutex<Option<String>>,
     /// The node that last called this one into the group.

@@ -17,6 +17,7 @@ use starling_transport::{InboundError, SharedTransport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::awake::AwakeStopwatch;
 use super::config::GroupConfig;
 use super::disk::Disk;
 use super::errors::{CreateError, GroupError, MemberError, ProposeError};
@@ -30,6 +31,7 @@ use super::type_config::Seat;
 use super::view::LeaderView;
 use crate::access::authorization::Authorization;
 use crate::access::invited::Invited;
+use crate::blobs::Blobs;
 use crate::disk_health::WatchedStore;
 use crate::membership::Membership;
 use crate::published::Published;
@@ -58,6 +60,7 @@ pub struct Groups {
     pub(super) store_id: StoreId,
     pub(super) transport: SharedTransport,
     pub(super) store: WatchedStore,
+    pub(super) blobs: Blobs,
     pub(super) membership: Arc<Membership>,
     pub(super) authorization: Arc<Authorization>,
     pub(super) invited: Invited,
@@ -79,7 +82,7 @@ pub struct Groups {
 
 starling_send_sync::checked_send_sync!(
     Groups: node, store_id, transport, store, membership, authorization, invited, published, config, scope, groups,
-    announced, fitness, draining, paused, started, opening, shutdown
+    announced, fitness, draining, paused, blobs, started, opening, shutdown
 );
 
 impl std::fmt::Debug for Groups {
@@ -95,7 +98,7 @@ impl Groups {
     #[must_use]
     pub fn start(
         transport: SharedTransport,
-        store: WatchedStore,
+        (store, blobs): (WatchedStore, Blobs),
         (membership, authorization): (Arc<Membership>, Arc<Authorization>),
         config: GroupConfig,
         seed: u64,
@@ -107,6 +110,7 @@ impl Groups {
             store_id: own_store_id(&store, node, seed),
             transport,
             store,
+            blobs,
             invited: Invited::new(membership.clone(), authorization.clone()),
             published: Published::default(),
             membership,
@@ -194,6 +198,7 @@ impl Groups {
             drop(self.scope.spawn(self.clone().watch_over(group.clone())));
             drop(self.scope.spawn(self.clone().pilot(group.clone())));
             drop(self.scope.spawn(self.clone().tend_branch(group.clone())));
+            drop(self.scope.spawn(self.clone().tend_meetings(group.clone())));
             Ok(group)
         })
     }
@@ -228,7 +233,10 @@ impl Groups {
             raft,
             disk,
             lineage,
-            leaderless_since: Mutex::new(Instant::now()),
+            leaderless: Mutex::new(AwakeStopwatch::start()),
+            work_seen_at: Mutex::default(),
+            meeting: Mutex::default(),
+            resigned: Mutex::default(),
             decision: Mutex::new(None),
             incoming: Incoming::default(),
             heard: Mutex::new(None),
@@ -312,6 +320,7 @@ impl Groups {
             .ok_or_else(|| InboundError::Unavailable(format!("this node is not in the group of {}", frame.model)))?;
         // I2: a leader of another branch has another history; its entries would mix two chains of versions in one log.
         if frame.branch != group.lineage.branch {
+            self.note_branch(&frame.model, from, frame.branch);
             let (theirs, ours) = (frame.branch, group.lineage.branch);
             return Err(InboundError::Unavailable(format!("{} is in {ours} here, not in {theirs}", frame.model)));
         }
@@ -365,12 +374,10 @@ impl Groups {
         node: NodeId,
         deadline: Instant,
     ) -> Result<Seat, MemberError> {
-        let (model, lineage) = (group.model.clone(), group.lineage.clone());
-        let body = Bytes::from(encode(&LeaderCall { model, ask: Ask::Join { lineage } }));
         loop {
-            let reason = match self.leader_call(node, body.clone()).await {
+            let reason = match self.ask_member(group, node, Ask::Join { lineage: group.lineage.clone() }).await {
                 Ok(LeaderReply::Joined { store }) => return Ok(Seat { store }),
-                Ok(LeaderReply::Refused(peer_text)) => return Err(MemberError::Refused { peer_text }),
+                Err(refused @ MemberError::Refused { .. }) => return Err(refused),
                 Ok(other) => return Err(MemberError::UnexpectedReply(Box::new(other))),
                 Err(reason) => reason,
             };
@@ -381,10 +388,13 @@ impl Groups {
         }
     }
 
-    pub(super) async fn leader_call(&self, node: NodeId, body: Bytes) -> Result<LeaderReply, MemberError> {
-        let limit = self.config.propose_timeout;
-        let reply = self.transport.call(node, Service::Leader, body, limit).await?;
-        Ok(decode("leader reply", &reply, CALL_LEN_BYTES_MAX)?)
+    pub(super) async fn ask_member(&self, group: &Group, node: NodeId, ask: Ask) -> Result<LeaderReply, MemberError> {
+        let body = encode(&LeaderCall { model: group.model.clone(), ask }).into();
+        let reply = self.transport.call(node, Service::Leader, body, self.config.propose_timeout).await?;
+        match decode("leader reply", &reply, CALL_LEN_BYTES_MAX)? {
+            LeaderReply::Refused(peer_text) => Err(MemberError::Refused { peer_text }),
+            reply => Ok(reply),
+        }
     }
 
     /// Logs a model's first entry through whoever leads.
@@ -400,10 +410,9 @@ impl Groups {
                 Ok(Applied::Refused(why)) => return Err(CreateError::Refused(why.to_string())),
                 Err(ProposeError::NotLeader(Some(leader))) if leader != self.node => {
                     let ask = Ask::Propose { entry: Box::new(entry.clone()) };
-                    let call = LeaderCall { model: group.model.clone(), ask };
-                    match self.leader_call(leader, encode(&call).into()).await {
+                    match self.ask_member(group, leader, ask).await {
                         Ok(LeaderReply::Done) => return Ok(()),
-                        Ok(LeaderReply::Refused(why)) => return Err(CreateError::Refused(why)),
+                        Err(MemberError::Refused { peer_text }) => return Err(CreateError::Refused(peer_text)),
                         Ok(_) | Err(_) => ProposeError::NotLeader(None),
                     }
                 }

@@ -11,6 +11,7 @@
 //! See `docs/internals/consensus.md`.
 
 mod autopilot;
+mod awake;
 mod branches;
 mod complete;
 mod config;
@@ -22,14 +23,17 @@ mod group;
 mod groups;
 mod handover;
 mod log_store;
+mod meeting;
 mod messages;
 mod network;
 mod outages;
 mod pilot;
 mod propose;
+mod resign;
 mod roster;
 mod state_machine;
 mod succession;
+mod summary;
 mod supervise;
 mod survey;
 mod type_config;

@@ -70,6 +70,8 @@ impl Groups {
             s.steady = sightings.steady(now, self.config.add_after);
             s.gone = sightings.gone(now, self.config.remove_after);
         }
+        s.steady.retain(|node| !group.meeting.lock().is_unsettled(*node));
+        s.draining.extend(self.resigning(group));
         if m.membership_config.membership().get_joint_config().len() != 1
             || m.membership_config != m.committed_membership_config
         {
@@ -163,6 +165,9 @@ impl Groups {
     async fn carry_out(&self, group: &Group, change: Change) -> Result<(), ChangeError> {
         let (members, retain) = match change {
             Change::AddLearner(node) => {
+                if !self.may_add(group, node).await? {
+                    return Err(ChangeError::OtherBranch);
+                }
                 let seat = self.ask_to_join(group, node, Instant::now()).await?;
                 let added = group.raft.add_learner(node, seat, false).await;
                 return added.map(drop).map_err(|e| ChangeError::Raft(Box::new(e)));

@@ -88,6 +88,9 @@ impl Groups {
             ControlEntry::VersionPinned { name, pin: Some(_) } if pin::is_automatic(name) => {
                 Err(ProposalRefusal::ReservedPin(name.clone()))
             }
+            ControlEntry::SetAsideDeleted { .. } if !state.roster.owners.contains(&from) => {
+                Err(ProposalRefusal::OwnersOnly)
+            }
             // These cannot be undone.
             ControlEntry::ModelMoved { .. }
             | ControlEntry::ModelDropped
@@ -143,6 +146,9 @@ impl Groups {
         entry: ControlEntry,
     ) -> Result<Applied, ProposeError> {
         let group = self.group(model).ok_or_else(|| ProposeError::NoGroup(model.clone()))?;
+        if matches!(entry, ControlEntry::StepCommitted(_)) {
+            group.closed.run_until_cancelled(group.unpaused()).await.ok_or(ProposeError::NotLeader(None))?;
+        }
         self.append(&group, Some(term), Verbatim::new(entry)).await
     }
 

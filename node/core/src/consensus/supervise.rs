@@ -9,6 +9,7 @@ use openraft::{Instant as _, ServerState};
 use starling_protocol::{ModelName, NodeId, Term};
 use tokio::time::{Instant, sleep};
 
+use super::awake::AwakeStopwatch;
 use super::branches::SURVEY_EVERY;
 use super::group::Group;
 use super::groups::Groups;
@@ -33,8 +34,11 @@ impl Groups {
     /// The reason why an entry of this node is not committed, as far as the node can see: for whoever waits.
     #[must_use]
     pub fn why_nothing_passes(&self, model: &ModelName) -> String {
-        self.group(model)
-            .map_or_else(|| format!("this node is not in the group of {model}"), |g| self.why_no_quorum(&g))
+        let Some(group) = self.group(model) else { return format!("this node is not in the group of {model}") };
+        if group.meeting.lock().paused_until().is_some() {
+            return format!("steps are paused because this branch of {model} has met another one");
+        }
+        self.why_no_quorum(&group)
     }
 
     pub(super) fn why_no_quorum(&self, group: &Group) -> String {
@@ -89,10 +93,10 @@ impl Groups {
                 return self.revive(&group).await;
             }
             if view.leader.is_some() {
-                *group.leaderless_since.lock() = now;
+                *group.leaderless.lock() = AwakeStopwatch::start();
                 led = view.term;
             }
-            let leaderless = now - *group.leaderless_since.lock();
+            let leaderless = self.leaderless(&group);
             if view.leader.is_none() && view.wait.is_none() && leaderless >= self.config.patience() {
                 let decision = group.decision.lock().clone().map_or_else(String::new, |o| format!("; {o}"));
                 view.wait = Some(self.why_no_quorum(&group) + &decision);

@@ -44,6 +44,12 @@ impl Survey {
         others.filter(|(_, s)| s.branch == self.own.branch)
     }
 
+    /// The survey without the members that have gone to other branches.
+    pub(super) fn within_branch(mut self) -> Self {
+        self.others.retain(|_, state| !state.as_ref().is_ok_and(|state| state.branch != self.own.branch));
+        self
+    }
+
     /// The next step; `asked` is true when an operator wants the new branch now.
     pub(super) fn decision(&self, asked: bool) -> Decision {
         if self.own.last.is_none() {
@@ -54,7 +60,7 @@ impl Survey {
         // wait.
         let goes_on = |s: &MemberState| s.branch > self.own.branch && (s.leader.is_some() || s.last.is_some());
         if let Some((node, s)) = answered().find(|(_, s)| goes_on(s)) {
-            return wait(format!("{} is in {}, whose leader is to take this node in", node.short(), s.branch));
+            return wait(format!("{} is in {}, and the branch with more steps will go on", node.short(), s.branch));
         }
         if let Some((node, leader)) = self.same().find_map(|(n, s)| Some((n, s.leader?))) {
             return wait(format!("{} hears a leader, {}", node.short(), leader.short()));
@@ -85,6 +91,9 @@ impl Survey {
                 let by = if best == self.node { "this node".to_owned() } else { best.short() };
                 let held = if last == self.node { String::new() } else { format!(", held back by {}", last.short()) };
                 return wait(format!("a new generation will be opened by {by} in {after:?}{held}"));
+            }
+            if !everyone().any(|(_, s)| s.has_work) {
+                return wait("a new generation will be opened as soon as a client or a command needs a leader");
             }
         }
         if best != self.node {
@@ -117,6 +126,7 @@ mod tests {
             leader: None,
             able: true,
             willing_in_ms: Some(0),
+            has_work: true,
         }
     }
 

@@ -31,6 +31,10 @@ impl fmt::Display for LogPayload {
                 write!(f, "version {} pinned as {name}", pin.version)
             }
             ControlEntry::VersionPinned { name, pin: None } => write!(f, "{name} unpinned"),
+            ControlEntry::BranchMerged(merge) => {
+                write!(f, "a branch merged, {} versions set aside", merge.set_aside.len())
+            }
+            ControlEntry::SetAsideDeleted { name } => write!(f, "{name} deleted"),
             ControlEntry::Newer => f.write_str("an entry of a newer release"),
             ControlEntry::JobFailed { job, cause } => write!(f, "job {job} failed: {cause}"),
             ControlEntry::JobEnded { job, end } => write!(f, "job {job} ended: {end:?}"),

@@ -240,6 +240,8 @@ impl Maintenance {
         let mut models = self.states();
         // Who does not know a model's state cannot tell what of it is of use.
         let mut complete = self.services.models.list().iter().all(|a| models.iter().any(|(m, _)| *m == a.model));
+        // A node that has just left its branch has no state until the winner's snapshot names what was set aside.
+        complete &= models.iter().all(|(_, state)| state.model.is_some());
         let mut superseded = Vec::new();
         for (model, state, earlier) in self.services.groups.published().models() {
             if !self.services.invited.has_for(&model, self.services.node()) {

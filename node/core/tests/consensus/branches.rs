@@ -35,13 +35,21 @@ async fn world(seed: u64, servers: u8, steps: u64) -> (World, NodeId, Term) {
     (world, leader, term)
 }
 
-async fn train(world: &World, leader: NodeId, term: Term, consumed: &[u64]) -> PolicyVersion {
-    let entry = next_step(&world.state(leader), term, consumed);
+/// Commits a step whose weights all members that the leader reaches have.
+pub(super) async fn train(world: &World, leader: NodeId, term: Term, consumed: &[u64]) -> PolicyVersion {
+    let state = world.state(leader);
+    let entry = next_step(&state, term, consumed);
+    let weights =
+        world.nodes[&leader].blobs.put(state.lineage.next(state.version).0.to_be_bytes().into()).await.unwrap();
+    for voter in world.groups(leader).voters(&model()).into_iter().filter(|voter| *voter != leader) {
+        let placed = world.nodes[&leader].blobs.place(voter, vec![weights.clone()], None);
+        let _unreachable = tokio::time::timeout(Duration::from_millis(100), placed).await;
+    }
     assert_eq!(world.groups(leader).propose_as(&model(), term, entry).await, Ok(Applied::Yes));
     world.state(leader).version
 }
 
-fn generation(world: &World, node: NodeId) -> u8 {
+pub(super) fn generation(world: &World, node: NodeId) -> u8 {
     world.groups(node).lineage(&model()).unwrap().branch.generation
 }
 
@@ -154,8 +162,9 @@ async fn of_two_branches_that_meet_one_stays_and_what_only_the_other_consumed_is
         assert!(lineages.iter().all(|l| l.branch.generation == 1) && lineages[0] != lineages[1]);
         let winner = if lineages[0].branch > lineages[1].branch { a } else { b };
         let loser = if winner == a { b } else { a };
-        // Both consume rollout 10; the loser alone 11 and 12.
+        // Both consume rollout 10, and the loser alone 11 and 12. With as many steps, the greater branch goes on.
         train(&world, winner, world.view(winner).term, &[10]).await;
+        train(&world, winner, world.view(winner).term, &[30]).await;
         train(&world, loser, world.view(loser).term, &[10, 11]).await;
         let orphan = train(&world, loser, world.view(loser).term, &[12]).await;
         let lost_term = world.view(loser).term;
@@ -186,7 +195,7 @@ async fn of_two_branches_that_meet_one_stays_and_what_only_the_other_consumed_is
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_majority_that_trained_on_yields_to_a_greater_generation() {
+async fn a_majority_that_trained_on_yields_to_a_generation_with_more_steps() {
     for seed in 57..60 {
         let (world, _, _) = world(seed, 3, 3).await;
         let alone = id(3);
@@ -195,11 +204,13 @@ async fn a_majority_that_trained_on_yields_to_a_greater_generation() {
         train(&world, leader, term, &[20]).await;
         world.until("the minority opened a generation", OPENED, |w| w.view(alone).is_self).await;
         assert_eq!(train(&world, leader, term, &[21]).await, PolicyVersion(5), "the majority trains on");
-        train(&world, alone, world.view(alone).term, &[22]).await;
+        for rollout in 22..25 {
+            train(&world, alone, world.view(alone).term, &[rollout]).await;
+        }
         world.network.heal_all();
         world
             .until("all are in generation 1", Duration::from_secs(60), |w| {
-                w.nodes.keys().all(|n| generation(w, *n) == 1 && w.state(*n).version.to_string() == "g1.4")
+                w.nodes.keys().all(|n| generation(w, *n) == 1 && w.state(*n).version.to_string() == "g1.6")
             })
             .await;
         let (leader, term) = world.leader().await;
@@ -217,8 +228,8 @@ async fn a_majority_that_trained_on_yields_to_a_greater_generation() {
 async fn steps_whose_weights_are_lost_are_given_up_if_older_ones_are_there() {
     let (mut world, leader, _) = world(63, 3, 5).await;
     let survivor = world.nodes.keys().copied().find(|n| *n != leader).unwrap();
-    for version in [2_u64, 3] {
-        blobs::put_manifest_bytes(&*world.stores[&survivor], &version.to_be_bytes()).unwrap();
+    for version in [4_u64, 5] {
+        blobs::delete_blobs(&*world.stores[&survivor], Manifest::of(&version.to_be_bytes()).chunks).unwrap();
     }
     let lost: Vec<_> = world.nodes.keys().copied().filter(|n| *n != survivor).collect();
     lost.iter().for_each(|n| world.crash(*n, false));
@@ -286,6 +297,7 @@ async fn a_crash_at_any_write_of_a_move_leaves_one_branch_or_the_other() {
         let (leader, term) = world.leader_among(&[id(1), id(2)]).await;
         train(&world, leader, term, &[20]).await;
         world.until("the minority opened a generation", OPENED, |w| w.view(alone).is_self).await;
+        train(&world, alone, world.view(alone).term, &[21]).await;
         // The follower moves; its leader is gone, so that only the move writes.
         let mover = if leader == id(1) { id(2) } else { id(1) };
         world.until("it has the step", Duration::from_secs(2), |w| w.state(mover).version == PolicyVersion(4)).await;

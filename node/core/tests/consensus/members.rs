@@ -295,3 +295,23 @@ async fn raft_messages_of_strangers_of_other_stores_and_in_foreign_names_are_ref
     assert!(refused.contains("Raft call"), "{refused}");
     assert_eq!(world.leader().await, (leader, term), "nobody's term moved");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_returning_member_catches_up_with_a_leader_that_its_log_does_not_name() {
+    let mut world = World::with_group(49, 3).await;
+    sleep(Duration::from_secs(2)).await;
+    world.crash(id(3), false);
+    let (leader, term) = world.leader().await;
+    world.groups(leader).propose(&model(), submit()).await.unwrap();
+    for version in 1..=400 {
+        world.groups(leader).propose_as(&model(), term, step(term, version, &[version])).await.unwrap();
+    }
+    world.start(id(4), Role::Server).await;
+    let is_replaced = |w: &World| w.groups(leader).voters(&model()) == [id(1), id(2), id(4)];
+    world.until("the newcomer has its seat", Duration::from_secs(90), is_replaced).await;
+    sleep(Duration::from_secs(2)).await;
+    world.groups(leader).transfer(&model(), id(4)).await.unwrap();
+    world.leader_among(&[id(4)]).await;
+    world.start(id(3), Role::Server).await;
+    world.until("it has all steps", Duration::from_secs(8), |w| w.state(id(3)).version.steps() == 400).await;
+}

@@ -5,6 +5,7 @@ mod branches;
 mod chaos;
 mod disk;
 mod long_jobs;
+mod meetings;
 mod members;
 mod releases;
 mod roster;

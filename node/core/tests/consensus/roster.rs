@@ -46,14 +46,20 @@ fn decided(state: &ModelState, change: Change, by: &dyn Signer) -> Verbatim<Cont
 }
 
 /// What `to` replies when `from` asks it, with the check of the permission.
-async fn ask(world: &World, (from, to): (NodeId, NodeId), model: &ModelName, ask: Ask) -> LeaderReply {
+pub(super) async fn ask(world: &World, (from, to): (NodeId, NodeId), model: &ModelName, ask: Ask) -> LeaderReply {
     let node = &world.nodes[&to];
-    let dispatch = Dispatch { groups: node.groups.clone(), membership: node.membership.clone(), key: TestKey(to) };
+    let dispatch = Dispatch {
+        groups: node.groups.clone(),
+        membership: node.membership.clone(),
+        blobs: node.blobs.clone(),
+        withholds_chunks: Default::default(),
+        key: TestKey(to),
+    };
     let call = encode(&LeaderCall { model: model.clone(), ask });
     decode("reply", &dispatch.on_call(from, Service::Leader, call.into()).await.unwrap(), 1 << 20).unwrap()
 }
 
-fn is_refused(reply: &LeaderReply, words: &str) -> bool {
+pub(super) fn is_refused(reply: &LeaderReply, words: &str) -> bool {
     matches!(reply, LeaderReply::Refused(why) if why.contains("permission `member`") && why.contains(words))
 }
 

@@ -3,13 +3,14 @@
 use starling_core::access::permissions::Request;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::time::Duration;
 
 pub(crate) use crate::common::{TestKey, id, job_spec, model, record};
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_core::access::authorization::Authorization;
+use starling_core::blobs::Blobs;
 use starling_core::consensus::{GroupConfig, Groups, LeaderView};
 use starling_core::disk_health::WatchedStore;
 use starling_core::membership::{Membership, MembershipConfig};
@@ -29,10 +30,12 @@ use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
-/// The dispatcher of a node, for the three services of these tests.
+/// The dispatcher of a node, for the services of these tests.
 pub(crate) struct Dispatch {
     pub(crate) groups: Arc<Groups>,
     pub(crate) membership: Arc<Membership>,
+    pub(crate) blobs: Blobs,
+    pub(crate) withholds_chunks: Arc<AtomicBool>,
     pub(crate) key: TestKey,
 }
 
@@ -60,11 +63,13 @@ impl Inbound for Dispatch {
                         Err(e) if e.is_retryable() => return Err(InboundError::Unavailable(e.to_string())),
                         Err(e) => LeaderReply::Refused(e.to_string()),
                     },
+                    Ask::Meet { branch, pause } => self.groups.on_meet(from, &model, branch, pause).await,
                     Ask::Propose { entry } => self.groups.on_propose(from, &model, *entry).await,
                     other => panic!("unexpected {other:?}"),
                 };
                 Ok(encode(&reply).into())
             }
+            Request::Blobs(call) if !self.withholds_chunks.load(Ordering::Relaxed) => self.blobs.on_call(call).await,
             Request::Rollouts(_) | Request::Blobs(_) | Request::Scoring(_) | Request::Models(_) | Request::Parts(_) => {
                 Err(InboundError::Unavailable("not here".into()))
             }
@@ -83,6 +88,8 @@ impl Inbound for Dispatch {
 }
 
 pub(crate) struct Running {
+    pub(crate) withholds_chunks: Arc<AtomicBool>,
+    pub(crate) blobs: Blobs,
     /// The store as the node's own services see it.
     pub(crate) store: WatchedStore,
     pub(crate) scope: NodeScope,
@@ -242,15 +249,24 @@ impl World {
                 let store = WatchedStore::new(store);
                 let authorization = Authorization::new(node, &Default::default());
                 let members = (membership.clone(), authorization.clone());
-                let groups = Groups::start(shared, store.clone(), members, config, seed, token);
-                let dispatch = Dispatch { groups: groups.clone(), membership: membership.clone(), key };
+                let blobs = Blobs::new(Arc::new(store.clone()), shared.clone());
+                let groups = Groups::start(shared, (store.clone(), blobs.clone()), members, config, seed, token);
+                let withholds_chunks = Arc::<AtomicBool>::default();
+                let dispatch = Dispatch {
+                    groups: groups.clone(),
+                    membership: membership.clone(),
+                    blobs: blobs.clone(),
+                    withholds_chunks: withholds_chunks.clone(),
+                    key,
+                };
                 self.network.attach(node, Arc::new(dispatch));
                 groups.open_existing().await.unwrap();
+                drop(scope.spawn(ask_for_episodes(groups.clone())));
                 let credential = self.invited.contains(&node).then(|| invited(node));
                 let (store_id, revision) = (groups.store_id(), wire::revision());
                 let record = NodeRecord { store: store_id, revision, credential, ..record(node, role) };
                 membership.publish_record(record, &key);
-                Running { store, scope: scope.clone(), groups, membership, authorization }
+                Running { blobs, withholds_chunks, store, scope: scope.clone(), groups, membership, authorization }
             })
             .await;
         self.nodes.insert(node, running);
@@ -319,6 +335,14 @@ impl World {
         let among = |w: &Self| w.leaders().into_iter().find(|(n, _)| nodes.contains(n));
         self.until("a leader", Duration::from_secs(10), |w| among(w).is_some()).await;
         among(self).unwrap()
+    }
+}
+
+/// Stands in for a client, without which no node would open a branch.
+async fn ask_for_episodes(groups: Arc<Groups>) {
+    loop {
+        groups.note_work(&model());
+        sleep(Duration::from_secs(1)).await;
     }
 }
 

@@ -11,7 +11,7 @@ use starling_api::adapter_base;
 use starling_api::checkpoint::check_empty;
 use starling_api::types::models::{
     ExportRequest, Exported, LeaderReport, ModelChange, ModelChanged, ModelDetails, ModelEntry, ModelList, ModelQuery,
-    ModelView, Reopened,
+    ModelView, Reopened, SetAsideVersion,
 };
 use starling_core::consensus::ReopenError;
 use starling_core::models::LeaderError;
@@ -54,8 +54,9 @@ pub(super) async fn details(node: &Node, model: ModelName, query: &ModelQuery) -
     let mut details = ModelDetails { local, at_leader: None, at_leader_error: None };
     if query.at_leader {
         match node.core.status_at_leader(&model).await {
-            Ok(ModelStatus { activity, ledger, volunteers, .. }) => {
-                details.at_leader = Some(LeaderReport { activity, ledger, volunteers });
+            Ok(ModelStatus { activity, ledger, volunteers, set_aside, .. }) => {
+                let set_aside = SetAsideVersion::list(&set_aside);
+                details.at_leader = Some(LeaderReport { activity, ledger, volunteers, set_aside });
             }
             Err(error) => details.at_leader_error = Some(error.to_string()),
         }

@@ -9,6 +9,7 @@ use starling_core::maintenance::MaintenanceConfig;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::pin::{self, PinnedVersion};
+use starling_protocol::set_aside::SetAside;
 use starling_protocol::status::ModelStatus;
 use starling_protocol::{ModelName, PolicyVersion};
 use starling_storage::steps;
@@ -25,16 +26,22 @@ pub(super) struct Version<'a> {
 }
 
 impl<'a> Version<'a> {
-    /// The version that `name` means: `42`, `g1.42` in a later generation, or a pin. Without a name, the newest.
+    /// The version that `name` means: `42`, `g1.42` in a later generation, a pin, or a version that was set aside.
+    /// Without a name, the newest.
     pub(super) async fn named(
         core: &'a NodeCore,
         model: &'a ModelName,
         name: Option<&str>,
     ) -> Result<Self, AdminError> {
-        let newest = Self::newest(core, model).await?;
+        let mut newest = Self::newest(core, model).await?;
         let Some(name) = name else { return Ok(newest) };
         if let Some((_, pin)) = newest.status.pins.get(name) {
             let pin = pin.clone();
+            return Ok(newest.pinned(pin));
+        }
+        if let Some(pin) = newest.set_aside(name).map(SetAside::as_pin) {
+            // A model card must not give it the steps and scores of the branch that went on.
+            newest.status.jobs.clear();
             return Ok(newest.pinned(pin));
         }
         let is_number = name.rsplit('.').next().is_some_and(|number| number.parse::<u64>().is_ok());
@@ -54,13 +61,18 @@ impl<'a> Version<'a> {
         Ok(Self { core, model, version, weights, delta: status.weights_delta.clone(), status })
     }
 
+    fn set_aside(&self, name: &str) -> Option<&SetAside> {
+        self.status.set_aside.iter().find(|version| version.name() == name)
+    }
+
     fn pinned(self, pin: PinnedVersion) -> Self {
         Self { version: pin.version, weights: pin.weights, delta: pin.adapters, ..self }
     }
 
     fn no_pin(&self, name: &str) -> AdminError {
         let (model, newest) = (self.model, self.version);
-        let pins: Vec<_> = self.status.pins.iter().map(|(name, _)| name.as_str()).collect();
+        let pins = self.status.pins.iter().map(|(name, _)| name.clone());
+        let pins: Vec<_> = pins.chain(self.status.set_aside.iter().map(SetAside::name)).collect();
         let hint = if name == pin::BEST { "; a job pins its best version if it has `evaluate`" } else { "" };
         AdminError::bad(format!(
             "version: expected a version of {model} up to {newest}, or one of its pins {pins:?}, got {name:?}{hint}"
@@ -112,6 +124,12 @@ impl<'a> Version<'a> {
         if pin::is_automatic(&name) {
             return Err(AdminError::bad(format!("name: {name} is reserved for the best versions of jobs")));
         }
+        if !self.status.lineage.contains(self.version) {
+            return Err(AdminError::bad(format!(
+                "version: expected one of the history of {}, got {}, which was set aside and is kept without a pin",
+                self.model, self.version
+            )));
+        }
         self.status.pins.check(&name, self.version).map_err(AdminError::bad)?;
         let open = self.open().await?;
         let adapters = self.delta.clone().filter(|_| open.adapters.is_some());
@@ -121,8 +139,11 @@ impl<'a> Version<'a> {
         Ok(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) })
     }
 
-    /// The entry that removes the pin `name`.
+    /// The entry that removes the pin or the set-aside version `name`.
     pub(super) fn unpin(&self, name: &str) -> Result<(ControlEntry, PolicyVersion), AdminError> {
+        if let Some(set_aside) = self.set_aside(name) {
+            return Ok((ControlEntry::SetAsideDeleted { name: name.to_owned() }, set_aside.version));
+        }
         let (name, pin) = self.status.pins.get(name).ok_or_else(|| self.no_pin(name))?;
         Ok((ControlEntry::VersionPinned { name: name.clone(), pin: None }, pin.version))
     }

@@ -86,8 +86,8 @@ pub struct RunArgs {
     #[arg(long, default_value = "2s", value_name = "TIME")]
     pub election_timeout: String,
     /// How long a majority of a model's voters must be unreachable before this node agrees to continue without them in
-    /// a new generation, e.g. 30m, or never. Set it longer than any network partition that should heal by itself,
-    /// because the side that opened a new generation overrides the side that kept training.
+    /// a new generation, e.g. 30m, or never. They do so only when there is work. If the others return, the side with
+    /// more steps goes on, and the newest weights of the other side are set aside.
     #[arg(long, default_value = "15m", value_name = "TIME|never")]
     pub generation_after: String,
     /// Discover peers on the local network with mDNS.

@@ -78,7 +78,7 @@ pub async fn run(
     doctor: admin::Doctor,
 ) -> anyhow::Result<()> {
     let (mut signals, stops_with_stdin) = (Signals::new()?, settings.stop_on_stdin_eof);
-    let mut asked_to_stop = Box::pin(async move {
+    let mut asked_to_stop = Box::pin(async {
         tokio::select! {
             () = signals.next() => {}
             () = stdin_closed(), if stops_with_stdin => {}
@@ -104,7 +104,11 @@ pub async fn run(
         failed = bringing => failed,
     };
     tracing::info!("ending");
-    systemd::stopping(&parts.core).await;
+    drop(asked_to_stop);
+    tokio::select! {
+        () = parts.hand_over() => {}
+        () = signals.next() => tracing::info!("a second signal ends the wait for other servers"),
+    }
     parts.end().await;
     data.clear_running();
     outcome

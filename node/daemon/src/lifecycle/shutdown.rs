@@ -1,5 +1,6 @@
 //! The end of a node: a signal starts it, and it is over before the caller kills the process.
 
+use super::systemd;
 use futures::future::OptionFuture;
 use starling_agents::RunError;
 use starling_core::NodeCore;
@@ -16,6 +17,11 @@ use tokio_util::sync::CancellationToken;
 
 /// Limit for the last notifications. It adds to the others only if a target hangs or fails.
 const NOTIFICATIONS_LIMIT: Duration = Duration::from_secs(3);
+/// How long a leader's running step may delay a stop, before these limits begin. systemd is patient, and a person or
+/// Docker is not.
+const STEP_LIMIT: Duration = Duration::from_secs(2);
+const STEP_LIMIT_OF_SERVICE: Duration = Duration::from_secs(20);
+
 /// Limit for agents: they have 2 s from SIGTERM to SIGKILL, and running ends 3 s.
 const AGENTS_LIMIT: Duration = Duration::from_secs(5);
 /// Limit for answers to other nodes.
@@ -43,6 +49,16 @@ pub(crate) struct Parts {
 }
 
 impl Parts {
+    /// Lets other servers take over, so that training goes on without this node.
+    pub(crate) async fn hand_over(&self) {
+        systemd::stopping(&self.core);
+        let step_limit = if systemd::is_service() { STEP_LIMIT_OF_SERVICE } else { STEP_LIMIT };
+        tokio::select! {
+            () = self.core.prepare_to_stop(step_limit) => {}
+            _ = self.core.store_lost() => {}
+        }
+    }
+
     /// Ends all parts, also those that hang.
     pub(crate) async fn end(self) {
         if let Some((last_look, watch)) = self.notifications {

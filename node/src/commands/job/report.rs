@@ -11,7 +11,7 @@ use starling_api::print;
 use starling_api::routes;
 use starling_api::terminal::plain;
 use starling_api::types::jobs::StepsQuery;
-use starling_api::types::models::ModelDetails;
+use starling_api::types::models::{ModelDetails, SetAsideVersion};
 use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::ledger::Bottleneck;
 use starling_protocol::status::LedgerStatus;
@@ -44,6 +44,8 @@ struct Summary<'a> {
     unused: Option<UnusedEpisodes>,
     /// The counters of the model's leader while the job runs.
     leader: Option<&'a LedgerStatus>,
+    /// The model's versions from branches that did not go on.
+    set_aside: &'a [SetAsideVersion],
     page: PathBuf,
 }
 
@@ -64,6 +66,11 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
     let steps_missing = job.steps.saturating_sub(history.last());
     let leader = status.ledger().filter(|_| job.end.is_none());
     let dir = out.unwrap_or_else(|| folder(name, id));
+    let set_aside = match (&status.local.replica, &status.at_leader) {
+        (Some(replica), _) => replica.set_aside.as_slice(),
+        (None, Some(leader)) => &leader.set_aside,
+        (None, None) => &[],
+    };
     let summary = Summary {
         job: id,
         name,
@@ -79,6 +86,7 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         bottleneck: bottleneck(&history.steps).or(leader.and_then(|leader| leader.bottleneck)),
         unused: unused(&history.steps),
         leader,
+        set_aside,
         page: dir.join("index.html"),
     };
     let about = match &job.end {
@@ -93,12 +101,17 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         text: "Only servers that cannot be reached have their records. The other steps are numbered without them."
             .into(),
     });
+    let set_aside_notes = set_aside.iter().map(|version| Note {
+        tone: Tone::Look,
+        head: "Weights were set aside after the model's servers had been separated.".into(),
+        text: format!("The model keeps {}.", version.describe(model)),
+    });
     let mut jobs = status.local.replica.iter().flat_map(|replica| &replica.jobs);
     let settings = jobs.find(|job| job.job == id).and_then(|job| job.settings.as_ref());
     let page = Page {
         title: name.to_owned(),
         about,
-        notes: failures.map(note).into_iter().chain(missing).collect(),
+        notes: failures.map(note).into_iter().chain(missing).chain(set_aside_notes).collect(),
         history: &history,
         marks: term_marks(&history),
         agents: agent_names(&status),

@@ -1,0 +1,368 @@
+//! Branches that meet: the one with more training goes on, and the other one is set aside.
+//!
+//! Each member compares its own history with that of every node that it knows to be in another branch, once a second.
+//! A round starts from the stores alone, so a meeting that a crash or a partition interrupts simply begins again.
+//!
+//! ```text
+//! winner: opens a greater generation if it needs one ─▶ fetches and logs what the loser has ─▶ invites it
+//! loser:  commits no more steps ─▶ fetches the winner's weights ─▶ sees its own set aside ─▶ accepts
+//! ```
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+use std::io;
+use std::pin::pin;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures::future::join_all;
+use starling_protocol::codec::Verbatim;
+use starling_protocol::control::{Applied, ControlEntry};
+use starling_protocol::meeting::BranchSummary;
+use starling_protocol::pin::PinnedVersion;
+use starling_protocol::wire::LeaderReply;
+use starling_protocol::{Branch, Lineage, ModelName, NodeId};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::errors::{JoinError, MeetingError, MemberError};
+use super::group::Group;
+use super::groups::Groups;
+use super::summary::Rival;
+use super::survey::Decision;
+use crate::blobs::BlobError;
+
+const ROUND_EVERY: Duration = Duration::from_secs(1);
+/// How long a loser commits no step after it last heard from the winner. It outlasts a call's timeout and an election.
+const PAUSE: Duration = Duration::from_secs(10);
+
+/// What one run of a group knows about other branches.
+#[derive(Debug, Default)]
+pub(super) struct Meeting {
+    /// Invited nodes that seem to be in another branch, each with whether this branch may invite it now.
+    rivals: BTreeMap<NodeId, bool>,
+    paused_until: Option<Instant>,
+    /// The branch whose weights this node has fetched. Once is enough, as a slow link would never catch up with its steps.
+    fetched: Option<Branch>,
+    /// The summary of the branch that this node is ready to join.
+    pub(super) ready_for: Option<BranchSummary>,
+    /// What the meeting waits for, in words.
+    pub(super) wait: Option<String>,
+}
+
+impl Meeting {
+    pub(super) fn add_rival(&mut self, node: NodeId) {
+        self.rivals.entry(node).or_default();
+    }
+
+    /// Whether `node` is in another branch that it cannot leave yet.
+    pub(super) fn is_unsettled(&self, node: NodeId) -> bool {
+        self.rivals.get(&node) == Some(&false)
+    }
+
+    fn pause(&mut self) {
+        self.paused_until = Some(Instant::now() + PAUSE);
+    }
+
+    pub(super) fn paused_until(&self) -> Option<Instant> {
+        self.paused_until.filter(|until| *until > Instant::now())
+    }
+}
+
+impl Group {
+    /// Returns once no meeting pauses this branch's steps.
+    pub(super) async fn unpaused(&self) {
+        loop {
+            let Some(until) = self.meeting.lock().paused_until() else { return };
+            sleep_until(until).await;
+        }
+    }
+}
+
+impl Groups {
+    /// Notes that `node` speaks for `branch` of `model`. If that is not this node's branch, the two will be compared.
+    pub(crate) fn note_branch(&self, model: &ModelName, node: NodeId, branch: Branch) {
+        let Some(group) = self.group(model).filter(|group| group.lineage.branch != branch) else { return };
+        // I13: an untrusted node's claims are not even read.
+        if node != self.node && self.is_authorized(&group, node) {
+            group.meeting.lock().add_rival(node);
+        }
+    }
+
+    /// What a meeting of `model`'s branches waits for on this node, if there is one.
+    #[must_use]
+    pub fn meeting_wait(&self, model: &ModelName) -> Option<String> {
+        self.group(model)?.meeting.lock().wait.clone()
+    }
+
+    /// Answers [`starling_protocol::wire::Ask::Meet`].
+    pub async fn on_meet(&self, from: NodeId, model: &ModelName, branch: Branch, pause: bool) -> LeaderReply {
+        let Some(group) = self.group(model) else { return LeaderReply::Summary(None) };
+        self.note_branch(model, from, branch);
+        if pause {
+            group.meeting.lock().pause();
+        }
+        match self.own_summary(&group).await {
+            Ok(summary) => LeaderReply::Summary(summary.map(Box::new)),
+            Err(error) => LeaderReply::Refused(format!("its log cannot be read: {error}")),
+        }
+    }
+
+    /// Holds meetings for as long as this run of the group lasts.
+    pub(super) async fn tend_meetings(self: Arc<Self>, group: Arc<Group>) {
+        let rounds = async {
+            loop {
+                sleep(ROUND_EVERY).await;
+                let wait = Box::pin(self.meet(&group)).await.err().map(|error| error.to_string());
+                let before = std::mem::replace(&mut group.meeting.lock().wait, wait.clone());
+                if let (None, Some(wait)) = (before, wait) {
+                    tracing::info!(model = %group.model, wait, "this node has met another branch");
+                }
+            }
+        };
+        group.closed.run_until_cancelled(rounds).await;
+    }
+
+    /// One round. An error is what the meeting waits for.
+    async fn meet(self: &Arc<Self>, group: &Arc<Group>) -> Result<(), MeetingError> {
+        let (mut rivals, mut outcome) = self.ask_rivals(group, false).await;
+        if rivals.is_empty() {
+            return outcome;
+        }
+        let Some(own) = self.own_summary_with_weights(group, &rivals).await? else { return outcome };
+        let is_greater = |rival: &Rival| rival.summary.lineage.branch > own.lineage.branch;
+        let winners = rivals.iter().filter(|it| it.leads() && is_greater(it) && it.summary.wins_against(&own));
+        if let Some(winner) = winners.max_by_key(|winner| winner.summary.lineage.branch) {
+            return self.prepare_to_leave(group, &own, winner).await;
+        }
+        group.meeting.lock().ready_for = None;
+        if let Some(winner) =
+            rivals.iter().find(|it| it.summary.wins_against(&own) && (is_greater(it) || !it.is_outdated))
+        {
+            outcome = Err(MeetingError::WinnerNotReady { node: winner.node, branch: winner.summary.lineage.branch });
+        }
+        if self.needs_generation(group, &own, &mut rivals).await {
+            return self.open_above_rivals(group, &rivals).await;
+        }
+        if own.leader == Some(self.node) {
+            // The longest history comes first, so that those of lagging members need not be set aside too.
+            rivals.sort_by_key(|rival| Reverse(rival.summary.steps()));
+            for rival in &rivals {
+                // Release 0.5.0 cannot open a greater generation for its longer history, which is therefore set aside.
+                let has_lost = !is_greater(rival) && (rival.is_outdated || own.wins_against(&rival.summary));
+                let merged = if has_lost { self.merge(group, rival).await } else { Ok(()) };
+                group.meeting.lock().rivals.insert(rival.node, has_lost && merged.is_ok());
+                outcome = outcome.and(merged);
+            }
+        }
+        outcome
+    }
+
+    /// The live nodes of other branches, and the first failure to ask one.
+    async fn ask_rivals(&self, group: &Group, pause: bool) -> (Vec<Rival>, Result<(), MeetingError>) {
+        let nodes: Vec<NodeId> = group.meeting.lock().rivals.keys().copied().collect();
+        let ask = async |node: NodeId| {
+            let counts = self.membership.is_live(node) && self.is_authorized(group, node);
+            (node, if counts { self.ask_rival(group, node, pause).await } else { Ok(None) })
+        };
+        let mut rivals = Vec::new();
+        let mut outcome = Ok(());
+        for (node, reply) in join_all(nodes.into_iter().map(ask)).await {
+            match reply {
+                Ok(Some(rival)) => {
+                    if let Some(leader) = rival.summary.leader {
+                        self.note_branch(&group.model, leader, rival.summary.lineage.branch);
+                    }
+                    rivals.push(rival);
+                }
+                Ok(None) => drop(group.meeting.lock().rivals.remove(&node)),
+                Err(reason) => outcome = outcome.and(Err(MeetingError::NoSummary { node, reason })),
+            }
+        }
+        (rivals, outcome)
+    }
+
+    /// This node's summary, after an attempt to fetch its newest weights if they could decide the meeting.
+    async fn own_summary_with_weights(&self, group: &Group, rivals: &[Rival]) -> io::Result<Option<BranchSummary>> {
+        let Some(mut own) = self.own_summary(group).await? else { return Ok(None) };
+        if let Some(logged) = &own.logged
+            && own.can_lead
+            && own.stored != own.logged
+            && !rivals.iter().all(|rival| rival.summary.has(logged.version))
+            && self.fetch_version(group, logged, own.leader).await.is_ok()
+        {
+            own.stored = own.logged.clone();
+        }
+        Ok(Some(own))
+    }
+
+    async fn fetch_version(
+        &self,
+        group: &Group,
+        version: &PinnedVersion,
+        first: Option<NodeId>,
+    ) -> Result<(), BlobError> {
+        let others = self.invited.holders().into_iter().filter(|node| Some(*node) != first);
+        let mut peers: Vec<NodeId> = first.into_iter().chain(others).collect();
+        peers.retain(|node| *node != self.node && self.is_authorized(group, *node));
+        group.meeting.lock().wait = Some(format!("this node fetches the weights of version {}", version.version));
+        for manifest in version.manifests() {
+            Box::pin(self.blobs.hold(manifest, &peers)).await?;
+        }
+        Ok(())
+    }
+
+    /// Whether this node's branch has won, and nobody can join it unless this node opens a new generation.
+    async fn needs_generation(&self, group: &Group, own: &BranchSummary, rivals: &mut [Rival]) -> bool {
+        let leads = own.leader == Some(self.node);
+        let is_leaderless = own.leader.is_none() && self.leaderless(group) >= self.config.patience();
+        let is_waiting_for_us = |rival: &Rival| {
+            let is_greater = rival.summary.lineage.branch > own.lineage.branch;
+            // A member that only lacks its branch's weights is no reason to cut the wait for a quorum short.
+            let is_shorter = rival.summary.logged.as_ref().map(|logged| logged.version.steps()) < own.steps();
+            let needs_us = if leads { is_greater } else { rival.leads() || is_greater && is_shorter };
+            needs_us && own.wins_against(&rival.summary)
+        };
+        if !own.can_lead || !(leads || is_leaderless) || !rivals.iter().any(is_waiting_for_us) {
+            return false;
+        }
+        // A rival may still be fetching its newest weights. They count if any node can give them.
+        for Rival { summary, .. } in rivals.iter_mut() {
+            if let Some(logged) = &summary.logged
+                && summary.stored != summary.logged
+                && Some(logged.version.steps()) >= own.steps()
+                && self.fetch_version(group, logged, summary.leader).await.is_ok()
+            {
+                summary.stored = summary.logged.clone();
+            }
+        }
+        rivals.iter().any(is_waiting_for_us) && wins_against_all(own, rivals)
+    }
+
+    /// Pauses all branches, compares them once more, and continues this one in a generation above them.
+    async fn open_above_rivals(self: &Arc<Self>, group: &Arc<Group>, rivals: &[Rival]) -> Result<(), MeetingError> {
+        let generation_of = |rivals: &[Rival]| rivals.iter().map(|it| it.summary.lineage.branch.generation).max();
+        if generation_of(rivals).max(Some(group.lineage.branch.generation)) == Some(u8::MAX) {
+            return Err(MeetingError::LastGeneration);
+        }
+        if !group.leadership.get().is_self
+            && let Decision::Wait(why) = self.survey(group).await.within_branch().decision(true)
+        {
+            return Err(MeetingError::NotOpened(why));
+        }
+        // This branch's other members pause too, or they could elect a leader and overtake the new generation.
+        let members = self.other_live_members(group);
+        members.iter().for_each(|member| group.meeting.lock().add_rival(*member));
+        let (paused, _unanswered) = self.ask_rivals(group, true).await;
+        let Some(own) = self.own_summary(group).await? else { return Ok(()) };
+        let all_answered = rivals.iter().all(|rival| paused.iter().any(|it| it.node == rival.node));
+        if all_answered && wins_against_all(&own, &paused) {
+            self.open_branch(group, 1 + members.len(), generation_of(&paused).unwrap_or_default()).await?;
+        }
+        Ok(())
+    }
+
+    /// Has the next run of a group go on with the meeting of the run that `ended`, and with its former members.
+    pub(super) fn pass_on_rivals(&self, ended: &Group, next: &Group) {
+        let mut nodes = self.other_live_members(ended);
+        nodes.extend(ended.meeting.lock().rivals.keys());
+        nodes.into_iter().for_each(|node| next.meeting.lock().add_rival(node));
+    }
+
+    /// As the winner's leader, logs what only `loser` has. Succeeds once the loser can be invited.
+    async fn merge(&self, group: &Group, loser: &Rival) -> Result<(), MeetingError> {
+        let node = loser.node;
+        if let Some(merge) = BranchSummary::of(&group.state.get()).merge_of(&loser.summary) {
+            for version in &merge.set_aside {
+                let fetched = self.fetch_version(group, &version.as_pin(), Some(node)).await;
+                // Other weights may be on a machine that is switched off, which keeps them because the log names them.
+                if !loser.is_outdated && !loser.summary.set_aside.contains(version) {
+                    fetched.map_err(|source| MeetingError::Weights { node, source })?;
+                }
+            }
+            let set_aside: Vec<String> = merge.set_aside.iter().map(|version| version.name()).collect();
+            let written = self.write(group, Verbatim::new(ControlEntry::BranchMerged(Box::new(merge)))).await;
+            if let Applied::Refused(source) = written.map_err(|source| MeetingError::NotLogged { node, source })? {
+                return Err(MeetingError::Refused { node, source });
+            }
+            let branch = loser.summary.lineage.branch;
+            tracing::warn!(model = %group.model, %branch, ?set_aside, "another branch ends, and this one goes on");
+        }
+        let is_ready = loser.is_outdated || loser.summary.ready_for == Some(group.lineage.branch);
+        if is_ready { Ok(()) } else { Err(MeetingError::LoserNotReady { node }) }
+    }
+
+    /// Checks that the autopilot may invite `node`, which it must not do before the branches were compared.
+    pub(super) async fn may_add(&self, group: &Group, node: NodeId) -> Result<bool, MemberError> {
+        if group.lineage.branch.generation > 0
+            && !group.meeting.lock().rivals.contains_key(&node)
+            && let rival @ (Ok(Some(_)) | Err(_)) = self.ask_rival(group, node, false).await
+        {
+            group.meeting.lock().add_rival(node);
+            rival?;
+        }
+        Ok(!group.meeting.lock().is_unsettled(node))
+    }
+
+    async fn prepare_to_leave(&self, group: &Group, own: &BranchSummary, winner: &Rival) -> Result<(), MeetingError> {
+        let node = winner.node;
+        let branch = winner.summary.lineage.branch;
+        group.meeting.lock().pause();
+        let needs_weights =
+            !self.config.witness && self.may_serve(&group.model) && group.meeting.lock().fetched != Some(branch);
+        if let Some(newest) = winner.summary.stored.as_ref().filter(|_| needs_weights) {
+            let mut fetching = pin!(self.fetch_version(group, newest, Some(node)));
+            let fetched = loop {
+                match timeout(ROUND_EVERY, &mut fetching).await {
+                    Ok(fetched) => break fetched,
+                    Err(_elapsed) if self.membership.is_live(node) => group.meeting.lock().pause(),
+                    Err(_elapsed) => return Ok(()),
+                }
+            };
+            fetched.map_err(|source| MeetingError::Weights { node, source })?;
+            group.meeting.lock().fetched = Some(branch);
+        }
+        let is_merged = winner.summary.merge_of(own).is_none();
+        group.meeting.lock().ready_for = is_merged.then(|| winner.summary.clone());
+        match (is_merged, winner.is_outdated) {
+            (true, _) => Ok(()),
+            (false, true) => Err(MeetingError::OutdatedWinner { node }),
+            (false, false) => Err(MeetingError::NotSetAside { node, branch }),
+        }
+    }
+
+    /// Leaves this node's branch for the greater one that `from` leads, if that loses nothing.
+    pub(super) async fn leave_for(
+        self: &Arc<Self>,
+        group: &Arc<Group>,
+        from: NodeId,
+        lineage: &Lineage,
+    ) -> Result<(), JoinError> {
+        let winner = group.meeting.lock().ready_for.clone().filter(|winner| winner.lineage == *lineage);
+        let not_yet = || JoinError::NotCompared { model: group.model.clone() };
+        if winner.is_none() && !matches!(self.own_summary(group).await, Ok(None)) {
+            return Err(not_yet());
+        }
+        let theirs = lineage.branch;
+        let lineage = lineage.clone();
+        let left = self.change_branch(group, move |disk| {
+            // The log may have grown since the comparison. It cannot grow any more now.
+            let is_merged =
+                |own| winner.is_some_and(|winner| winner.wins_against(&own) && winner.merge_of(&own).is_none());
+            let may_leave = disk.summary()?.is_none_or(is_merged);
+            may_leave.then(|| disk.join_branch(&lineage, from)).transpose()
+        });
+        left.await?.ok_or_else(not_yet)?;
+        tracing::warn!(model = %group.model, ours = %group.lineage.branch, %theirs, "this node has left its branch for another");
+        Ok(())
+    }
+}
+
+/// Whether `own` wins against every rival that could go on. A follower may lag, so its leader must be among them.
+fn wins_against_all(own: &BranchSummary, rivals: &[Rival]) -> bool {
+    rivals.iter().all(|rival| {
+        let summary = &rival.summary;
+        let is_current = summary.leader.is_none_or(|leader| rivals.iter().any(|other| other.node == leader));
+        let could_go_on = summary.can_lead || summary.leader.is_some() || rival.is_outdated;
+        is_current && (own.wins_against(summary) || !could_go_on)
+    })
+}
