@@ -174,7 +174,7 @@ volunteers() {
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
 ignored_anywhere() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::" "${@:2}"; }
-seeds() { ignored_anywhere library; }
+seeds() { ignored_anywhere library && ignored_anywhere home_machines; }
 pools() { ignored_anywhere pool; }
 speed_up() { ignored_anywhere speed_up; }
 # A build of its own, so that no other program has the bugs.

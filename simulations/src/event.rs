@@ -95,7 +95,12 @@ pub enum Event {
         model: ModelName,
         /// The branch, with those that it came out of.
         lineage: Lineage,
+        /// The newest step whose weights the disk had before.
+        #[serde(skip)]
+        stored: Option<PolicyVersion>,
     },
+    /// A node's log keeps a version of a branch that did not go on.
+    SetAside { node: NodeIx, model: ModelName, version: PolicyVersion },
     /// A rollout was written to a node's disk.
     Stored { node: NodeIx, rollout: RolloutId },
     /// A node's disk synced: all earlier writes to it are durable.
@@ -236,6 +241,7 @@ impl Event {
             | Self::Decided { node, .. }
             | Self::Applied { node, .. }
             | Self::Entered { node, .. }
+            | Self::SetAside { node, .. }
             | Self::Stored { node, .. }
             | Self::Synced { node }
             | Self::Deleted { node, .. }

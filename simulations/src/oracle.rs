@@ -181,7 +181,7 @@ impl Oracle {
                 }
             }
             Event::Fault { begins: true, .. } => self.counts.faults += 1,
-            Event::Entered { node, model, lineage } => {
+            Event::Entered { node, model, lineage, .. } => {
                 self.lineages.insert((*node, model.clone()), lineage.clone());
             }
             Event::MarkedConsumed { node, rollout, version } => {
@@ -256,6 +256,7 @@ impl Oracle {
             | Event::Leads { .. }
             | Event::Voters { .. }
             | Event::Decided { .. }
+            | Event::SetAside { .. }
             | Event::Read { .. }
             | Event::Released { .. }
             | Event::Trained { .. }

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Faults without a length: they end as soon as they begin.
-const AT_ONCE: [&str; 6] = ["crash", "release", "mass_leave", "join", "disk_corrupt", "clock_jump"];
+const AT_ONCE: [&str; 7] = ["crash", "stop", "release", "mass_leave", "join", "disk_corrupt", "clock_jump"];
 
 /// A time without a step of a model that could have made one.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -153,7 +153,7 @@ impl Waits {
         let place = |groups: &[Vec<NodeIx>]| (0..).zip(groups).find(|(_, side)| side.contains(&node)).map(|(i, _)| i);
         let side = |(kind, groups): &(&'static str, Vec<Vec<NodeIx>>)| match (*kind, place(groups)) {
             ("split" | "islands" | "bridge" | "flapping", side) => side.unwrap_or(alone),
-            ("isolate" | "disk_fails" | "disk_full", Some(_)) => alone,
+            ("isolate" | "suspend" | "disk_fails" | "disk_full", Some(_)) => alone,
             ("one_way", Some(_)) if groups.iter().all(|of| of.contains(&node)) => alone,
             ("one_way", Some(side)) => 1 + side,
             _ => 0,

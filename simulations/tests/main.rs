@@ -1,5 +1,6 @@
 //! Scenarios of the simulator.
 
+mod home_machines;
 mod leadership;
 mod library;
 mod pool;

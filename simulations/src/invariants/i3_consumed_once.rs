@@ -53,7 +53,7 @@ impl Invariant for ConsumedOnce {
                     )),
                 }
             }
-            Event::Entered { node, model, lineage } => {
+            Event::Entered { node, model, lineage, .. } => {
                 let of_model = |id: &RolloutId| oracle.rollouts.get(id).and_then(|f| f.model.as_ref()) == Some(model);
                 let mut marks = oracle.marks.get(node).into_iter().flatten();
                 match marks.find(|(id, version)| of_model(id) && !lineage.contains(**version)) {

@@ -58,7 +58,7 @@ impl Invariant for NeverBack {
                 self.frail.extend(groups.iter().flatten());
                 Ok(())
             }
-            Event::Entered { node, model, lineage } => {
+            Event::Entered { node, model, lineage, .. } => {
                 // The node left these versions behind at the fork, so its new ones may be lower.
                 let key = (*node, model.clone());
                 for seen in [&mut self.applied, &mut self.served] {

@@ -5,6 +5,7 @@ mod ends_together;
 mod i10_hashes;
 mod i11_bounds;
 mod i13_only_invited;
+mod i14_training_kept;
 mod i1_one_leader;
 mod i2_version_chain;
 mod i3_consumed_once;
@@ -115,6 +116,7 @@ pub fn all(scenario: &Scenario, seed: u64) -> Vec<Box<dyn Invariant>> {
         Box::new(i10_hashes::Hashes),
         Box::new(i11_bounds::Bounds { strangers: strangers.clone() }),
         Box::new(i13_only_invited::OnlyInvited { strangers: strangers.clone(), banned: scenario.banned(), models }),
+        Box::new(i14_training_kept::TrainingKept::default()),
         Box::new(own_episodes::OwnEpisodes { strangers }),
         Box::new(checked_tokens::CheckedTokens),
         Box::new(parts_once::PartsOnce),

@@ -75,6 +75,8 @@ fn is_well(scenario: &Scenario) -> bool {
                 | FaultKind::OneWay { .. }
                 | FaultKind::Bridge { .. }
                 | FaultKind::Crash { .. }
+                | FaultKind::Stop { .. }
+                | FaultKind::Suspend { .. }
                 | FaultKind::Release { .. }
                 | FaultKind::MassLeave { .. }
                 | FaultKind::Join { .. }

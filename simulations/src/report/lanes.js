@@ -49,7 +49,7 @@ function paintLanes() {
       const at = span(f.from, Math.max(f.to, f.from));
       if (INSTANT.has(f.kind)) {
         const x = X(f.from);
-        if (x > -5 && x < width + 5 && !['crash', 'mass_leave', 'join'].includes(f.kind)) labels.push([x, 60, text, 1]);
+        if (x > -5 && x < width + 5 && !['crash', 'stop', 'mass_leave', 'join'].includes(f.kind)) labels.push([x, 60, text, 1]);
         continue;
       }
       if (!at) continue;

@@ -66,7 +66,7 @@ const rollout = id => {
   return rollouts.get(id);
 };
 // Faults that happen at once: what they leave behind (a node that is down, a wrong clock) is seen elsewhere or lasts to the heal.
-const INSTANT = new Set(['crash', 'release', 'mass_leave', 'join', 'disk_corrupt', 'clock_jump']);
+const INSTANT = new Set(['crash', 'stop', 'release', 'mass_leave', 'join', 'disk_corrupt', 'clock_jump']);
 const CUTS = new Set(['split', 'islands', 'bridge', 'flapping', 'isolate', 'one_way']);
 
 {
@@ -180,6 +180,7 @@ function words(e) {
       const line = e.lineage.line;
       return line.generation ? `${who} enters generation ${line.generation} of ${e.model}, opened by ${short(line.opened_by)} after step ${line.steps}` : `${who} enters the group of ${e.model}`;
     }
+    case 'set_aside': return `${who} keeps version ${num(e.version)} of ${e.model} from a branch that did not go on`;
     case 'unmarked': return `${who} no longer marks rollout ${id} as consumed`;
     case 'stored': return `${who} stores rollout ${id}`;
     case 'synced': return `${who} syncs its disk`;

@@ -143,6 +143,14 @@ pub enum FaultKind {
     },
     /// The nodes give no compute.
     Pause { nodes: Vec<Select> },
+    /// The nodes stop cleanly, as after SIGTERM.
+    Stop {
+        nodes: Vec<Select>,
+        /// Time until they are back; `None`: never.
+        away: Option<Duration>,
+    },
+    /// The nodes' machines sleep: their processes stand still and are unreachable, while their clocks go on.
+    Suspend { nodes: Vec<Select> },
 }
 
 impl FaultKind {
@@ -170,6 +178,8 @@ impl FaultKind {
             Self::ClockSkew { .. } => "clock_skew",
             Self::SlowDevice { .. } => "slow_device",
             Self::Pause { .. } => "pause",
+            Self::Stop { .. } => "stop",
+            Self::Suspend { .. } => "suspend",
         }
     }
 }

@@ -56,6 +56,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("two-lines", include_str!("../../scenarios/two-lines.toml")),
     ("greater-line", include_str!("../../scenarios/greater-line.toml")),
     ("drawn-lines", include_str!("../../scenarios/drawn-lines.toml")),
+    ("daily-hours", include_str!("../../scenarios/daily-hours.toml")),
 ];
 
 /// Scenarios for scale and throughput, which take up to minutes each: a run over the library leaves them out.

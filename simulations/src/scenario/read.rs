@@ -289,8 +289,7 @@ impl Reader<'_> {
         }
         for fault in raw.faults {
             let at = fault.span().start;
-            let fault = self.fault(at, fault.into_inner(), &members, scenario.duration)?;
-            scenario.faults.push(fault);
+            scenario.faults.extend(self.faults(at, fault.into_inner(), &members, scenario.duration)?);
         }
         scenario.faults.sort_by_key(|f| f.at);
         for liar in raw.liars {

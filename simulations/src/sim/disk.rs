@@ -6,7 +6,7 @@ use starling_protocol::codec::stored::decode;
 use starling_protocol::{Lineage, PolicyVersion, RolloutId};
 use starling_storage::FileOp;
 use starling_storage::schema::{hash_at_end, split_numbered_key, split_raft_meta_key};
-use starling_storage::steps::StoredStep;
+use starling_storage::steps::{self, StoredStep};
 use starling_storage::{Batch, Durability, Family, MemoryStore, Op, Store, StoreError, blobs, passes_on};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -82,7 +82,7 @@ impl SimDisk {
         Err(StoreError::Io { operation: "write", path, source: std::io::Error::other("simulated failure") })
     }
 
-    fn record_writes(&self, ops: &[Op]) {
+    fn record_writes(&self, ops: &[Op], stored: Option<PolicyVersion>) {
         // Steps come first: their batch marks the rollouts that they consumed, and a checker needs the step before the
         // mark.
         for op in ops {
@@ -108,7 +108,7 @@ impl SimDisk {
                         self.recorder.record(Event::Unmarked { node: self.node, rollout });
                     }
                 }
-                Op::Put(Family::RaftMeta, key, value) => self.record_branch(key, value),
+                Op::Put(Family::RaftMeta, key, value) => self.record_branch(key, value, stored),
                 _ => {}
             }
         }
@@ -136,10 +136,18 @@ impl SimDisk {
         });
     }
 
-    fn record_branch(&self, key: &[u8], value: &[u8]) {
+    /// If `op` moves the node to another branch, the newest step whose weights this disk has.
+    fn stored_before(&self, op: &Op) -> Option<PolicyVersion> {
+        let Op::Put(Family::RaftMeta, key, _) = op else { return None };
+        let (model, "lineage") = split_raft_meta_key(key)? else { return None };
+        let steps = steps::steps(&self.inner, &model).ok()?;
+        Some(steps.iter().rfind(|step| blobs::is_held(&self.inner, &step.weights).unwrap_or(false))?.version)
+    }
+
+    fn record_branch(&self, key: &[u8], value: &[u8], stored: Option<PolicyVersion>) {
         let Some((model, "lineage")) = split_raft_meta_key(key) else { return };
         if let Ok(lineage) = decode::<Lineage>("lineage", value, LINEAGE_LEN_BYTES_MAX) {
-            self.recorder.record(Event::Entered { node: self.node, model, lineage });
+            self.recorder.record(Event::Entered { node: self.node, model, lineage, stored });
         }
     }
 
@@ -172,8 +180,9 @@ impl Store for SimDisk {
             _ => true,
         };
         let ops: Vec<Op> = batch.ops().iter().filter(is_news).cloned().collect();
+        let stored = ops.iter().find_map(|op| self.stored_before(op));
         self.inner.write(batch, durability)?;
-        self.record_writes(&ops);
+        self.record_writes(&ops, stored);
         if durability == Durability::Synced {
             self.recorder.record(Event::Synced { node: self.node });
         }

@@ -83,6 +83,7 @@ fn is_of_an_episode(event: &Event) -> bool {
         | Event::Leads { .. }
         | Event::Voters { .. }
         | Event::Decided { .. }
+        | Event::SetAside { .. }
         | Event::Applied { .. }
         | Event::Entered { .. }
         | Event::Rotted { .. }

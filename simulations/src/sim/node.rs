@@ -22,8 +22,12 @@ use starling_protocol::record::{DeviceRecord, NodeRecord, Pause, Role};
 use starling_storage::SharedStore;
 use std::sync::Arc;
 use std::time::Duration;
+use tokio::task::JoinHandle;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+/// How long a leader's running step may delay its stop, as outside a service.
+const STEP_LIMIT: Duration = Duration::from_secs(2);
 
 /// A node of a run.
 pub(crate) struct SimNode {
@@ -62,6 +66,9 @@ struct Running {
     membership: Arc<Membership>,
     /// `None` in a membership scenario.
     core: Option<Arc<NodeCore>>,
+    shutdown: CancellationToken,
+    /// The clean stop, once it has begun.
+    stopping: Option<JoinHandle<()>>,
 }
 
 /// Parts of the run that a process needs.
@@ -135,6 +142,30 @@ impl SimNode {
         running.scope.enter(|| core.pause(pause));
     }
 
+    pub(crate) fn set_suspended(&self, is_suspended: bool) {
+        self.running.iter().for_each(|running| running.scope.set_suspended(is_suspended));
+    }
+
+    /// Begins a clean stop, as SIGTERM does.
+    pub(crate) fn begin_stop(&mut self) {
+        let Some(running) = self.running.as_mut().filter(|running| running.stopping.is_none()) else { return };
+        let core = running.core.clone();
+        let membership = running.membership.clone();
+        let shutdown = running.shutdown.clone();
+        running.stopping = Some(running.scope.spawn(async move {
+            if let Some(core) = core {
+                core.prepare_to_stop(STEP_LIMIT).await;
+            }
+            shutdown.cancel();
+            membership.left().await;
+        }));
+    }
+
+    /// Whether the node has done all that a clean stop does; `None` unless it is stopping.
+    pub(crate) fn has_stopped(&self) -> Option<bool> {
+        Some(self.running.as_ref()?.stopping.as_ref()?.is_finished())
+    }
+
     /// Slows every use of the disk down, for this process and later ones.
     pub(crate) fn set_disk_delay(&mut self, delay: Duration) {
         self.disk_delay = delay;
@@ -174,7 +205,8 @@ impl SimNode {
         recorder.record(Event::Started { node: ix });
         let started = scope.run(async {
             let core =
-                NodeCore::start(config, transport.shared(), store, Arc::new(key), Arc::new(key), shutdown).await?;
+                NodeCore::start(config, transport.shared(), store, Arc::new(key), Arc::new(key), shutdown.clone())
+                    .await?;
             let dispatch = Dispatch(core.clone());
             if self.lies.is_empty() {
                 around.network.attach(self.id, Arc::new(dispatch));
@@ -194,7 +226,8 @@ impl SimNode {
             Ok::<_, starling_core::consensus::GroupError>(core)
         });
         let core = Box::pin(started).await.map_err(|e| format!("{} does not start: {e}", self.name))?;
-        self.running = Some(Running { scope, membership: core.membership().clone(), core: Some(core) });
+        self.running =
+            Some(Running { scope, membership: core.membership().clone(), core: Some(core), shutdown, stopping: None });
         Ok(())
     }
 
@@ -203,16 +236,17 @@ impl SimNode {
         let key = SimKey(self.id);
         let transport = around.network.transport(self.id).shared();
         let config = self.config(around, seed);
+        let shutdown = CancellationToken::new();
         let started = scope.run(async {
             let now = self.clock.now();
             let verifier = Arc::new(key);
-            let m = Membership::start(transport, verifier, config.membership, seed, now, CancellationToken::new());
+            let m = Membership::start(transport, verifier, config.membership, seed, now, shutdown.clone());
             around.network.attach(self.id, Arc::new(Member(m.clone(), key)));
             m.publish_record(config.record, &key);
             m
         });
         let membership = started.await;
-        Running { scope, membership, core: None }
+        Running { scope, membership, core: None, shutdown, stopping: None }
     }
 
     fn config(&self, around: &Around<'_>, seed: u64) -> CoreConfig {

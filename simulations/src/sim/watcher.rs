@@ -47,10 +47,25 @@ async fn watch_groups(core: Arc<NodeCore>, node: NodeIx, recorder: Recorder) {
     loop {
         for model in core.groups().models() {
             if watched.insert(model.clone()) {
+                drop(spawn(watch_set_aside(core.clone(), node, model.clone(), recorder.clone())));
                 drop(spawn(watch_leadership(core.clone(), node, model, recorder.clone())));
             }
         }
         sleep(GROUPS_BEAT).await;
+    }
+}
+
+async fn watch_set_aside(core: Arc<NodeCore>, node: NodeIx, model: ModelName, recorder: Recorder) {
+    let Some(mut states) = core.groups().state(&model) else { return };
+    let mut recorded = BTreeSet::new();
+    loop {
+        let state = states.borrow_and_update().clone();
+        for kept in state.set_aside.iter().filter(|kept| recorded.insert(kept.version)) {
+            recorder.record(Event::SetAside { node, model: model.clone(), version: kept.version });
+        }
+        if states.changed().await.is_err() {
+            return;
+        }
     }
 }
 

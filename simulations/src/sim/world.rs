@@ -58,6 +58,8 @@ enum Action {
     },
     /// A crashed node comes back.
     Restart(NodeIx),
+    /// Ends the process of a node that stops cleanly, once it is ready.
+    Exit(NodeIx),
     /// The quiet time before the first fault begins, or ends.
     Quiet {
         begins: bool,
@@ -113,7 +115,8 @@ pub struct Load {
 enum Effect {
     /// The links to cut, and their cut while it is in force.
     Cut(CutSet, Option<Cut>),
-    Nodes(Vec<NodeIx>),
+    /// The fault acts on the nodes that it hits.
+    Nodes,
 }
 
 /// Results of a run.
@@ -252,6 +255,12 @@ impl World {
         }
     }
 
+    fn kill_if_stopping(&mut self, node: NodeIx) {
+        if self.nodes[node.0 as usize].has_stopped().is_some() {
+            self.crash(&[node], false, Lost::Nothing);
+        }
+    }
+
     /// Sleeps, or returns at the first violation.
     async fn pause(&self, d: Duration) {
         tokio::select! {
@@ -371,8 +380,14 @@ impl World {
             Action::Churn { fault, node, leaves } => self.churn(fault, node, leaves).await,
             Action::Restart(node) => {
                 self.undetected_since = None; // from now on there is nothing to detect
+                self.kill_if_stopping(node);
                 self.start(node).await;
             }
+            Action::Exit(node) => match self.nodes[node.0 as usize].has_stopped() {
+                Some(true) => self.crash(&[node], false, Lost::Nothing),
+                Some(false) => self.after(LOOK, Action::Exit(node)),
+                None => {}
+            },
             Action::Quiet { begins } => self.measure(begins),
             Action::Look => self.look(),
             Action::Lie(i) => self.lies[i].begin(),
@@ -478,8 +493,18 @@ impl World {
                 self.effects.insert(i, Effect::Cut(set, None));
                 self.flap(i, true);
             }
-            FaultKind::Isolate { nodes } => {
+            FaultKind::Stop { nodes, away } => {
                 let nodes = self.nodes_of(nodes);
+                self.record_fault(i, vec![nodes.clone()]);
+                for node in &nodes {
+                    self.nodes[node.0 as usize].begin_stop();
+                    self.after(LOOK, Action::Exit(*node));
+                }
+                self.bring_back(&nodes, *away);
+            }
+            FaultKind::Isolate { nodes } | FaultKind::Suspend { nodes } => {
+                let nodes = self.nodes_of(nodes);
+                nodes.iter().for_each(|node| self.ail(&fault.kind, *node, true));
                 self.cut(i, faults::isolated(&nodes, self.nodes.len()), vec![nodes]);
             }
             FaultKind::Crash { nodes, power_loss, disk_lost, key_kept, away } => {
@@ -525,7 +550,7 @@ impl World {
                     let stays = faults::session(*session, *mean, &mut self.rng);
                     self.after(stays, Action::Churn { fault: i, node: *node, leaves: true });
                 }
-                self.effects.insert(i, Effect::Nodes(nodes));
+                self.effects.insert(i, Effect::Nodes);
             }
             FaultKind::Degrade { nodes, .. }
             | FaultKind::DiskSlow { nodes, .. }
@@ -541,7 +566,7 @@ impl World {
                 for node in &nodes {
                     self.ail(&fault.kind, *node, true);
                 }
-                self.effects.insert(i, Effect::Nodes(nodes));
+                self.effects.insert(i, Effect::Nodes);
             }
         }
         if let Some(lasts) = fault.lasts {
@@ -573,6 +598,7 @@ impl World {
             FaultKind::ClockSkew { rate, .. } => node.clock.set_rate(if begins { *rate } else { 1.0 }),
             FaultKind::SlowDevice { factor, .. } => node.slowness.set(if begins { *factor } else { 1.0 }),
             FaultKind::Pause { .. } => node.pause(begins),
+            FaultKind::Suspend { .. } => node.set_suspended(begins),
             FaultKind::Degrade { loss, latency, bandwidth_kib_s, .. } => {
                 let profile = if begins {
                     LinkProfile {
@@ -593,16 +619,13 @@ impl World {
     fn finish_fault(&mut self, i: usize) {
         let Some(effect) = self.effects.remove(&i) else { return };
         let groups = self.hit.remove(&i).unwrap_or_default();
-        self.recorder.record(Event::Fault { kind: self.faults[i].kind.name(), begins: false, groups });
-        match effect {
-            Effect::Cut(_, None) => {}
-            Effect::Cut(set, Some(cut)) => self.cuts.heal(cut, &set, &self.nodes, &self.network),
-            Effect::Nodes(nodes) => {
-                let kind = self.faults[i].kind.clone();
-                for node in nodes {
-                    self.ail(&kind, node, false);
-                }
-            }
+        self.recorder.record(Event::Fault { kind: self.faults[i].kind.name(), begins: false, groups: groups.clone() });
+        if let Effect::Cut(set, Some(cut)) = effect {
+            self.cuts.heal(cut, &set, &self.nodes, &self.network);
+        }
+        let kind = self.faults[i].kind.clone();
+        for node in groups.into_iter().flatten() {
+            self.ail(&kind, node, false);
         }
     }
 
@@ -639,6 +662,8 @@ impl World {
             self.finish_fault(i);
         }
         self.cuts.heal_all(&self.network);
+        let everyone: Vec<NodeIx> = self.nodes.iter().map(|node| node.ix).collect();
+        everyone.into_iter().for_each(|node| self.kill_if_stopping(node));
         let gone = self.gone_for_good();
         let down: Vec<NodeIx> =
             self.nodes.iter().filter(|n| !n.is_up() && !gone.contains(&n.ix)).map(|n| n.ix).collect();

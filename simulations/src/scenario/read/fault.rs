@@ -9,8 +9,11 @@ use serde::Deserialize;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
+/// The most times that `period_s` repeats a fault.
+const REPEATS_MAX: u32 = 10_000;
+
 /// Kinds with the keys that they take.
-const KEYS: [(&str, &[&str]); 20] = [
+const KEYS: [(&str, &[&str]); 22] = [
     ("split", &["for_s", "sides"]),
     ("islands", &["for_s", "count"]),
     ("one_way", &["for_s", "from", "to"]),
@@ -31,6 +34,8 @@ const KEYS: [(&str, &[&str]); 20] = [
     ("clock_skew", &["for_s", "nodes", "rate"]),
     ("slow_device", &["for_s", "nodes", "factor"]),
     ("pause", &["for_s", "nodes"]),
+    ("stop", &["nodes", "away_s", "period_s"]),
+    ("suspend", &["for_s", "nodes", "period_s"]),
 ];
 
 /// The keys of all kinds of faults; [`Reader::check_keys`] checks which ones a kind takes.
@@ -117,7 +122,14 @@ impl Reader<'_> {
         Ok(sides)
     }
 
-    pub(super) fn fault(&self, at: usize, raw: RawFault, members: &Members, end: Duration) -> Result<Fault, Problem> {
+    /// The fault, with its repetitions until `end` if it has a period.
+    pub(super) fn faults(
+        &self,
+        at: usize,
+        raw: RawFault,
+        members: &Members,
+        end: Duration,
+    ) -> Result<Vec<Fault>, Problem> {
         if raw.at_s >= end {
             let (got, max) = (raw.at_s.as_secs_f64(), end.as_secs_f64());
             return self.problem(
@@ -247,12 +259,22 @@ impl Reader<'_> {
                 factor: need("factor", raw.factor, &|v| positive(v) && v <= 1000.0, "above 0, at most 1000")?,
             },
             "pause" => FaultKind::Pause { nodes: nodes("nodes")? },
+            "stop" => FaultKind::Stop { nodes: nodes("nodes")?, away: raw.away_s },
+            "suspend" => FaultKind::Suspend { nodes: nodes("nodes")? },
             other => {
                 let kinds: Vec<&str> = KEYS.iter().map(|(k, _)| *k).collect();
                 return self.problem(at, "kind", format!("expected one of {kinds:?}, got {other:?}"));
             }
         };
-        Ok(Fault { at: raw.at_s, lasts: raw.for_s, kind })
+        let period = raw.period_s.filter(|_| !matches!(kind, FaultKind::Flapping { .. }));
+        let shortest = raw.away_s.or(raw.for_s).unwrap_or(end).max(end / REPEATS_MAX);
+        if let Some(period) = period.filter(|period| *period <= shortest) {
+            let expected =
+                format!("more than {shortest:?}, so that the nodes return in between and at most {REPEATS_MAX} times");
+            return self.problem(at, "period_s", format!("expected {expected}, got {period:?}"));
+        }
+        let times = std::iter::successors(Some(raw.at_s), |at| Some(*at + period?)).take_while(|at| *at < end);
+        Ok(times.map(|at| Fault { at, lasts: raw.for_s, kind: kind.clone() }).collect())
     }
 
     /// Refuses keys that the fault's kind does not take.
