@@ -31,6 +31,7 @@ pub(crate) enum EventKind {
     Stalled,
     Recovered,
     Alarm,
+    SetAside,
     JobEnded,
 }
 
@@ -41,6 +42,7 @@ impl EventKind {
             Self::Stalled => "stalled",
             Self::Recovered => "recovered",
             Self::Alarm => "alarm",
+            Self::SetAside => "set_aside",
             Self::JobEnded => "job_ended",
         }
     }

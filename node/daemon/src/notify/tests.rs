@@ -37,6 +37,7 @@ async fn each_service_gets_its_format_and_names_mention_nobody() {
     let slack = post_json("/services/T0/B0/key", None, job).await;
     assert_eq!(slack["text"], "Job &lt;!here&gt;&amp; @\u{200b}everyone``` of model m: finished.");
     assert_eq!(slack["mrkdwn"], false);
+    assert_eq!(post_json("/", Some(Format::Slack), "m@7").await["text"], "Job m@7 of model m: finished.");
     for path in ["/api/webhooks/1/key", "/api/v10/webhooks/1/key?thread_id=2"] {
         let content = "```\nJob <!here>& @everyone''' of model m: finished.\n```";
         assert_eq!(

@@ -61,7 +61,14 @@ impl Target for Webhook {
             Format::Slack => {
                 // Slack's mentions are in angle brackets. Services that copy its format also act on a bare @channel.
                 let text = message.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;");
-                let text = text.replace('@', "@\u{200b}");
+                // `MODEL@VERSION` is no mention, and must stay fit to be copied into a terminal.
+                let defuse = |piece: &str| match piece.strip_suffix('@') {
+                    Some(before) if !before.ends_with(|c: char| c.is_ascii_alphanumeric()) => {
+                        format!("{piece}\u{200b}")
+                    }
+                    _ => piece.to_owned(),
+                };
+                let text: String = text.split_inclusive('@').map(defuse).collect();
                 request.json(&json!({ "text": text, "mrkdwn": false, "unfurl_links": false, "unfurl_media": false }))
             }
             Format::Discord => {

@@ -3,6 +3,7 @@
 
 use crate::notify::{Event, EventKind};
 use serde::{Deserialize, Serialize};
+use starling_api::types::models::SetAsideVersion;
 use starling_protocol::status::{JobStatus, ModelStatus};
 use starling_protocol::words::count;
 use starling_protocol::{JobId, ModelName, Timestamp};
@@ -14,6 +15,8 @@ pub(super) struct Reported {
     /// The jobs that this node has seen running.
     pub(super) running: BTreeSet<JobId>,
     ended: BTreeSet<JobId>,
+    /// The names of versions that were set aside.
+    set_aside: BTreeSet<String>,
 }
 
 impl Reported {
@@ -26,6 +29,14 @@ impl Reported {
                 events.push(Event::new(EventKind::JobEnded, model, Some(&job.name), &describe_end(job)));
             }
         }
+        // A branch's newest version and its pins are set aside together, and make one event.
+        let mut versions = SetAsideVersion::list(&status.set_aside);
+        versions.retain(|version| self.set_aside.insert(version.name.clone()));
+        if let Some(longest) = versions.iter().max_by_key(|version| version.steps) {
+            let others = (versions.len() > 1).then(|| format!("; `starling status` lists {} more", versions.len() - 1));
+            let text = format!("set aside {}{}", longest.describe(model), others.unwrap_or_default());
+            events.push(Event::new(EventKind::SetAside, model, None, &text));
+        }
         events
     }
 }
@@ -35,5 +46,38 @@ fn describe_end(job: &JobStatus) -> String {
     match (&job.failure, &job.end) {
         (None, Some(end)) => format!("{end} after {steps}"),
         (cause, _) => format!("failed after {steps}: {}", cause.as_deref().unwrap_or_default()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use starling_protocol::PolicyVersion;
+    use starling_protocol::manifest::Manifest;
+    use starling_protocol::set_aside::SetAside;
+
+    #[test]
+    fn what_a_meeting_sets_aside_is_reported_once_also_across_restarts() {
+        let version = |steps| SetAside {
+            version: PolicyVersion(5 + steps),
+            steps,
+            weights: Manifest::of(b"weights"),
+            adapters: None,
+            pinned_as: None,
+        };
+        let mut file = "{}".to_owned();
+        let mut news = |steps: &[u64]| {
+            let mut reported: Reported = serde_json::from_str(&file).unwrap();
+            let status = ModelStatus { set_aside: steps.iter().copied().map(version).collect(), ..Default::default() };
+            let events = reported.news(&"m".parse().unwrap(), &status, Timestamp(0));
+            file = serde_json::to_string(&reported).unwrap();
+            events.into_iter().map(|event| event.message).collect::<Vec<_>>()
+        };
+        let first = news(&[7, 2]);
+        assert!(matches!(&first[..], [text] if text.contains("7 steps") && text.contains("1 more")), "{first:?}");
+        // A node that does not reach the leader has an empty status in between.
+        assert!(news(&[]).is_empty() && news(&[7, 2]).is_empty());
+        let later = news(&[7, 2, 3]);
+        assert!(matches!(&later[..], [text] if text.contains("3 steps") && !text.contains("more")), "{later:?}");
     }
 }
