@@ -26,7 +26,7 @@ const CASES: [(Bug, &str, &str); 30] = [
     (Bug::LoseLogTail, QUIET_BLACKOUTS, "I2"),
     (Bug::AdmitStale, "slow-device", "I5"),
     (Bug::SkipReceipts, "dishonest", "I5"),
-    (Bug::ReissueEpisode, SHORTLY_GONE, "I9"),
+    (Bug::ReissueEpisode, SHORT_PAUSES, "I9"),
     (Bug::KeepOldMarks, "greater-line", "I3"),
     (Bug::EndOneByOne, "learn-together", "all of its models"),
     (Bug::RepeatTasks, "leader-isolated", "every task once"),
@@ -93,8 +93,7 @@ for_s = 4
 nodes = "leader"
 "#;
 
-/// Any later sync saves the end of the log too, and in a busy mesh one comes within milliseconds. A leader that
-/// came back first would make the lost step again, in the same term.
+/// Any later sync saves the end of the log too, and in a busy mesh one comes within milliseconds.
 const QUIET_BLACKOUTS: &str = r#"
 name = "quiet-blackouts"
 about = "All voters lose power while episodes run, and the leader comes back last."
@@ -144,46 +143,18 @@ power_loss = true
 away_s = 12
 "#;
 
-/// The leader's process is back before any node misses it: it starts again in its own term.
-const SHORTLY_GONE: &str = r#"
-name = "shortly-gone"
-about = "Again and again the leader's machine loses power for a third of a second."
-[[node]]
-role = "server"
-count = 3
-[[node]]
-role = "client"
-count = 3
-[[fault]]
-kind = "crash"
-at_s = 10
-nodes = "leader"
-power_loss = true
-away_s = 0.3
-[[fault]]
-kind = "crash"
-at_s = 18
-nodes = "leader"
-power_loss = true
-away_s = 0.3
-[[fault]]
-kind = "crash"
-at_s = 26
-nodes = "leader"
-power_loss = true
-away_s = 0.3
-[[fault]]
-kind = "crash"
-at_s = 34
-nodes = "leader"
-power_loss = true
-away_s = 0.3
-[[fault]]
-kind = "crash"
-at_s = 42
-nodes = "leader"
-power_loss = true
-away_s = 0.3
+/// A lone server that pauses starts again in its own term, while the clients still hold their leases.
+const SHORT_PAUSES: &str = r#"
+name = "short-pauses"
+about = "The only server pauses again and again."
+duration_s = 30
+node = [{ role = "server" }, { role = "client", count = 3 }]
+device.default.tokens_per_s = 8
+fault = [
+    { kind = "pause", nodes = "leader", at_s = 2, for_s = 1.5 },
+    { kind = "pause", nodes = "leader", at_s = 5, for_s = 1.5 },
+    { kind = "pause", nodes = "leader", at_s = 12, for_s = 1.5 },
+]
 "#;
 
 /// Each client takes its episodes along, and few are left in the end.

@@ -41,9 +41,9 @@ fn a_rollout_has_no_token_that_trains() {
 }
 
 #[test]
-fn a_leader_restarts_within_its_term() {
+fn a_leader_restarts_before_anybody_misses_it() {
     let settings = "fault = [{ kind = 'crash', nodes = 'leader', power_loss = true, at_s = 20, away_s = 0.2 }]";
-    holds_in(3, settings, |at, event| at > 30 && matches!(event, Event::Applied { term, .. } if term.0 == 1));
+    holds_in(3, settings, |at, event| at > 30 && matches!(event, Event::Applied { term, .. } if term.0 == 2));
 }
 
 #[test]

@@ -217,10 +217,8 @@ impl Groups {
     /// [`ReadError`]
     pub async fn linearizable_barrier(&self, model: &ModelName) -> Result<(), ReadError> {
         let group = self.group(model).ok_or_else(|| ReadError::NoGroup(model.clone()))?;
-        // openraft's read index is the last entry that this process knows to be committed, or the first entry of its
-        // term. That is too little for a leader that was restarted within its term and whose disk had not noted the
-        // newest commits: it would read an old version and train a second successor to it (I2). The entries that it had
-        // logged by now cover all that it ever committed.
+        // A leader that starts its run again may have logged a step whose outcome it does not know. It must see that step,
+        // or it would train a second successor to the same version (I2).
         let logged = group.metrics().last_log_index;
         let limit = self.config.propose_timeout;
         match timeout(limit, group.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
