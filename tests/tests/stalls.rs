@@ -1,6 +1,6 @@
 //! Situations in which a healthy mesh once stood still. Both were races, so `make acceptance` repeats them.
 
-use starling_tests::{MODEL, Role, TestMesh, agent_binary, repository, until};
+use starling_tests::{MODEL, Role, TestMesh, repository, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -17,17 +17,13 @@ async fn submit(mesh: &TestMesh, keys: &str) -> anyhow::Result<()> {
     mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await.map(drop)
 }
 
-fn client() -> anyhow::Result<Role> {
-    Ok(Role::Client { agent: agent_binary()?.display().to_string(), worker: true, slots: 32 })
-}
-
 #[tokio::test]
 #[ignore = "takes a minute: `make acceptance` runs it"]
 async fn new_leaders_commit_after_a_large_evaluation() -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("stall-handover")?;
     mesh.add("server-1", Role::Server).await?;
     mesh.add("server-2", Role::Server).await?;
-    mesh.add("client", client()?).await?;
+    mesh.add("client", Role::rust_agent(32)?).await?;
     mesh.meet().await?;
     let keys = "replication = 1\ngroups_per_step = 1\nsampling.max_tokens = 1\nevaluate = { at_start = true, samples = 6000, greedy = 0 }";
     submit(&mesh, keys).await?;
@@ -64,7 +60,7 @@ async fn a_limited_uplink_commits_after_volunteers_have_fetched_the_model() -> a
     for name in ["volunteer-1", "volunteer-2"] {
         mesh.add_with_ticket(name, Role::Server, Some(ticket.clone())).await?;
     }
-    mesh.add("client", client()?).await?;
+    mesh.add("client", Role::rust_agent(32)?).await?;
     for step in 1..=8 {
         // An answer that blocks the uplink would do so for a minute.
         mesh.reach(step, LIMIT / 2).await?;
