@@ -313,5 +313,20 @@ async fn a_returning_member_catches_up_with_a_leader_that_its_log_does_not_name(
     world.groups(leader).transfer(&model(), id(4)).await.unwrap();
     world.leader_among(&[id(4)]).await;
     world.start(id(3), Role::Server).await;
+    // These nodes have no gossip, by which a real one hears of the new voters.
+    world.groups(id(3)).on_announcement(&ModelAnnouncement {
+        model: model(),
+        branch: Default::default(),
+        voters: world.groups(id(4)).voters(&model()),
+        leader: None,
+        version: world.state(id(4)).version,
+        running_job: Some(JOB),
+        dropped: false,
+        roster: 0,
+        trusts_strangers: false,
+        blocker: None,
+        checks_strangers: false,
+        volunteers: None,
+    });
     world.until("it has all steps", Duration::from_secs(8), |w| w.state(id(3)).version.steps() == 400).await;
 }
