@@ -8,10 +8,12 @@ use std::process::Command;
 const TOOLS: [&str; 13] =
     ["awk", "bash", "cat", "cut", "dirname", "du", "grep", "head", "id", "make", "sed", "sort", "uname"];
 /// The programs by which the script learns about the machine, as they answer on a good one with four cores.
-const GOOD_MACHINE: [(&str, &str); 8] = [
+const GOOD_MACHINE: [(&str, &str); 10] = [
     ("cargo", "echo cargo 1.100.0"),
     ("c++", "true"),
     ("clang", "true"),
+    ("conda", "exit 1"),
+    ("python3", "true"),
     ("dnf", "exit 1"),
     ("ldconfig", "echo libclang.so.20"),
     ("df", "echo; echo disk 0 0 50000"),
@@ -74,7 +76,7 @@ fn a_machine_that_lacks_something_is_told_what_helps() -> anyhow::Result<()> {
 fn the_tests_need_more_disk_space_than_the_demo() -> anyhow::Result<()> {
     let disk = Some("echo; echo disk 0 0 6000");
     ensure!(setup("df", disk)?.0);
-    let (has_passed, output) = setup_with("--test", &[], "df", disk)?;
+    let (has_passed, output) = setup_with("--test-all", &[], "df", disk)?;
     ensure!(!has_passed && output.contains("expected 12288 MiB of free disk space"), "{output}");
     Ok(())
 }
@@ -84,12 +86,12 @@ fn the_disk_of_the_cache_directory_is_checked_too() -> anyhow::Result<()> {
     let cache = tempfile::Builder::new().suffix("small disk").tempdir()?;
     let variables = [("XDG_CACHE_HOME", cache.path().to_str().context("the directory's name")?)];
     let disks = Some("echo; case $2 in *'small disk') echo disk 0 0 900 ;; *) echo disk 0 0 50000 ;; esac");
-    let (has_passed, output) = setup_with("--test", &variables, "df", disks)?;
+    let (has_passed, output) = setup_with("--test-all", &variables, "df", disks)?;
     ensure!(!has_passed && output.contains("found 900 MiB") && output.contains("export XDG_CACHE_HOME="), "{output}");
     std::fs::create_dir_all(cache.path().join("starling/engine-cpu"))?;
-    ensure!(!setup_with("--test", &variables, "df", disks)?.0, "an interrupted installation still needs its space");
+    ensure!(!setup_with("--test-all", &variables, "df", disks)?.0, "an interrupted installation still needs its space");
     std::fs::write(cache.path().join("starling/engine-cpu/.requirements"), "")?;
-    let (has_passed, output) = setup_with("--test", &variables, "df", disks)?;
+    let (has_passed, output) = setup_with("--test-all", &variables, "df", disks)?;
     ensure!(has_passed, "{output}");
     Ok(())
 }
