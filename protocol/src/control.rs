@@ -166,6 +166,17 @@ impl ControlEntry {
         }
     }
 
+    /// Whether both entries set the same pin, or the model's servers, so that the later one replaces the earlier one.
+    /// All other commands can be repeated without harm.
+    #[must_use]
+    pub fn sets_same_as(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::ModelMoved { .. }, Self::ModelMoved { .. }) => true,
+            (Self::VersionPinned { name, .. }, Self::VersionPinned { name: other, .. }) => name == other,
+            _ => false,
+        }
+    }
+
     /// Checks the signature of an entry that has one.
     ///
     /// # Errors

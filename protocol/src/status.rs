@@ -84,6 +84,9 @@ pub struct ModelStatus {
     /// What a meeting with another branch waits for on this node, in words.
     #[serde(default)]
     pub meeting: Option<String>,
+    /// The number of entries that the node's log has had.
+    #[serde(default)]
+    pub log_len: u64,
 }
 
 /// What a running job lacks so that its next step comes.

@@ -338,7 +338,7 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
     liar.bury(servers[0]).await?;
     for entry in liar.entries(job, &spec) {
         let said = format!("{entry:?}").chars().take(40).collect::<String>();
-        match liar.ask(&servers, Ask::Propose { entry: Box::new(Verbatim::new(entry)) }).await? {
+        match liar.ask(&servers, Ask::Propose { entry: Box::new(Verbatim::new(entry)), since: 0 }).await? {
             Some(LeaderReply::Refused(_)) => {}
             other => bail!("{said}: {other:?}"),
         }

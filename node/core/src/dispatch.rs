@@ -219,7 +219,8 @@ impl NodeCore {
             Ask::Survey => Ok(LeaderReply::MemberState(groups.on_survey(from, &model).await)),
             Ask::Meet { branch, pause } => Ok(groups.on_meet(from, &model, branch, pause).await),
             Ask::Resign => Ok(groups.on_resign(from, &model).await),
-            Ask::Propose { entry } => Ok(groups.on_propose(from, &model, *entry).await),
+            Ask::Propose { entry, since } if groups.has_applied(&model, &entry, since).await => Ok(LeaderReply::Done),
+            Ask::Propose { entry, .. } => Ok(groups.on_propose(from, &model, *entry).await),
             Ask::LeaseClock => Ok(self.leader(&model).map_or_else(no_leader, |l| LeaderReply::LeaseClock(l.now()))),
             Ask::Status => Ok(self.status_for(from, &model)),
             Ask::NextVersion { known } => {

@@ -78,6 +78,7 @@ impl NodeCore {
             pins: state.pins.clone(),
             set_aside: state.set_aside.clone(),
             meeting: self.groups().meeting_wait(model),
+            log_len: self.groups().log_len(model),
             excluded_calls: leader.as_ref().and_then(|l| l.excluded_calls()).or_else(own_excluded).unwrap_or_default(),
             volunteers: leader.filter(|_| view.is_self).map(|l| l.volunteers()).unwrap_or_default(),
         }

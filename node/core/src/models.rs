@@ -419,8 +419,16 @@ impl Models {
     /// # Errors
     /// [`LeaderError`].
     pub async fn propose(&self, model: &ModelName, entry: ControlEntry) -> Result<(), LeaderError> {
+        self.propose_once(model, entry, 0).await
+    }
+
+    /// As [`Models::propose`], unless the log has got `entry` since it had `since` entries.
+    ///
+    /// # Errors
+    /// As [`Models::propose`].
+    pub async fn propose_once(&self, model: &ModelName, entry: ControlEntry, since: u64) -> Result<(), LeaderError> {
         let is_decision = matches!(entry, ControlEntry::Decided(_));
-        let ask = Ask::Propose { entry: Box::new(Verbatim::new(entry)) };
+        let ask = Ask::Propose { entry: Box::new(Verbatim::new(entry)), since };
         if is_decision {
             self.forward_to_voters(model, ask.clone());
         }

@@ -52,7 +52,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Transfer(Fields),
     }
     let ask = |ask| (Service::Leader, encode(&LeaderCall { model: model(), ask }));
-    let propose = |entry| ask(Ask::Propose { entry: Box::new(Verbatim::new(entry)) });
+    let propose = |entry| ask(Ask::Propose { entry: Box::new(Verbatim::new(entry)), since: 0 });
     let (rollouts, blobs) =
         (|call| (Service::Rollouts, encode::<RolloutCall>(&call)), |call| (Service::Blobs, encode::<BlobCall>(&call)));
     let question = |call: ModelsCall| (Service::Models, encode(&call));

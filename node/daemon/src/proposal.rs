@@ -15,12 +15,17 @@ const LEADER_WITHIN: Duration = Duration::from_secs(10);
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
 /// Proposes `entry`, and repeats that while the model has no leader. If an earlier attempt was committed and only its
-/// response was lost, the repeated entry changes nothing, unless another change undid it in between.
+/// response was lost, the repetition changes nothing.
 pub(crate) async fn commit(core: &NodeCore, model: &ModelName, entry: ControlEntry) -> Result<(), LeaderError> {
     let deadline = Instant::now() + LEADER_WITHIN;
     let drops_known_model = entry == ControlEntry::ModelDropped && core.models().get(model).is_some();
+    let can_undo_others = entry.sets_same_as(&entry);
+    let mut since = 0;
     loop {
-        match core.models().propose(model, entry.clone()).await {
+        if can_undo_others && since == 0 {
+            since = core.status_at_leader(model).await.map_or(0, |status| status.log_len);
+        }
+        match core.models().propose_once(model, entry.clone(), since).await {
             Err(LeaderError::NoLeader { .. }) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
             Err(LeaderError::UnknownModel(_)) if drops_known_model && core.models().is_dropped(model) => return Ok(()),
             outcome => return outcome,

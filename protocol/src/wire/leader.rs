@@ -48,6 +48,9 @@ pub enum Ask {
     Propose {
         /// The proposed entry; every replica checks its signature, if it has one.
         entry: Box<Verbatim<ControlEntry>>,
+        /// The log's length when a command that may be repeated began, or 0. If the log has had the entry since then, it
+        /// does not get it again. Leaders of release 0.5.0 ignore this.
+        since: u64,
     },
     /// Take part in this branch of the model's group; a node in a lesser branch leaves that once both have met.
     Join {

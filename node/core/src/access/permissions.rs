@@ -168,7 +168,7 @@ fn action_of(ask: &Ask) -> Action {
         Ask::Join { .. } => Action::CallIntoGroup,
         Ask::Survey | Ask::Meet { .. } => Action::Survey,
         Ask::Resign => Action::Resign,
-        Ask::Propose { entry } => match &***entry {
+        Ask::Propose { entry, .. } => match &***entry {
             ControlEntry::ModelCreated { .. } => Action::CreateModel,
             // I13: whoever submits a job names who deploys programs to all clients.
             ControlEntry::JobSubmitted { .. } => Action::SubmitJob,

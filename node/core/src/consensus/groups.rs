@@ -409,7 +409,7 @@ impl Groups {
                 Ok(Applied::Yes | Applied::Already) => return Ok(()),
                 Ok(Applied::Refused(why)) => return Err(CreateError::Refused(why.to_string())),
                 Err(ProposeError::NotLeader(Some(leader))) if leader != self.node => {
-                    let ask = Ask::Propose { entry: Box::new(entry.clone()) };
+                    let ask = Ask::Propose { entry: Box::new(entry.clone()), since: 0 };
                     match self.ask_member(group, leader, ask).await {
                         Ok(LeaderReply::Done) => return Ok(()),
                         Err(MemberError::Refused { peer_text }) => return Err(CreateError::Refused(peer_text)),

@@ -29,6 +29,7 @@ mod network;
 mod outages;
 mod pilot;
 mod propose;
+mod repeats;
 mod resign;
 mod roster;
 mod state_machine;

@@ -298,7 +298,8 @@ async fn only_nodes_with_a_say_propose_and_owners_decisions_may_come_from_anybod
     ];
     for (entry, what) in attempts {
         let reply =
-            ask(&world, (stranger, leader), &model(), Ask::Propose { entry: Box::new(Verbatim::new(entry)) }).await;
+            ask(&world, (stranger, leader), &model(), Ask::Propose { entry: Box::new(Verbatim::new(entry)), since: 0 })
+                .await;
         assert!(matches!(reply, LeaderReply::Refused(_)), "{what}: {reply:?}");
         let refusals = world.nodes[&leader].authorization.refusals();
         assert!(refusals.iter().any(|r| r.from == stranger && r.what == what), "{what}: {refusals:?}");

@@ -64,7 +64,7 @@ impl Inbound for Dispatch {
                         Err(e) => LeaderReply::Refused(e.to_string()),
                     },
                     Ask::Meet { branch, pause } => self.groups.on_meet(from, &model, branch, pause).await,
-                    Ask::Propose { entry } => self.groups.on_propose(from, &model, *entry).await,
+                    Ask::Propose { entry, .. } => self.groups.on_propose(from, &model, *entry).await,
                     other => panic!("unexpected {other:?}"),
                 };
                 Ok(encode(&reply).into())

@@ -201,3 +201,34 @@ async fn a_faster_device_that_publishes_slowly_gives_the_lead_back_for_good() {
     }
     assert_eq!(led, 2);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_command_that_is_repeated_to_a_new_leader_undoes_no_later_one() {
+    let (mut w, old, follows) = running(3, 0).await;
+    let pin = state(&w, old).current_version().map(Box::new);
+    let pinned = |pin| ControlEntry::VersionPinned { name: "kept".into(), pin };
+    let propose = async |w: &World, entry, since| {
+        w.as_node(follows, w.core(follows).models().propose_once(&model(), entry, since)).await
+    };
+    let is_pinned = |w: &World| state(w, leader(w).unwrap()).pins.get("kept").is_some();
+    let since = w.core(old).model_status(&model()).log_len;
+    propose(&w, pinned(pin.clone()), since).await.unwrap();
+    assert!(is_pinned(&w));
+    w.as_node(old, w.core(old).models().propose(&model(), pinned(None))).await.unwrap();
+    w.kill(old);
+    w.until("another leads", 20 * SECOND, |w| leader(w).is_some_and(|new| new != old)).await;
+    sleep(SECOND).await;
+
+    propose(&w, pinned(pin.clone()), since).await.unwrap();
+    assert!(!is_pinned(&w));
+    let since = w.core(leader(&w).unwrap()).model_status(&model()).log_len;
+    propose(&w, pinned(pin), since).await.unwrap();
+    assert!(is_pinned(&w), "a new command with the same words counts");
+
+    run_group(&w).await;
+    let other = pinned(state(&w, leader(&w).unwrap()).current_version().map(Box::new));
+    for _ in 0..2 {
+        let refusal = propose(&w, other.clone(), since).await.unwrap_err().to_string();
+        assert!(refusal.contains("is already that of version"), "{refusal}");
+    }
+}

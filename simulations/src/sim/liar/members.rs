@@ -107,7 +107,7 @@ impl Liar {
         let change =
             Change::ShutOut { whom: Whom::Grant(GrantId(self.rng.random())), given_by: self.core.node(), since: None };
         let entry = Box::new(Verbatim::new(decided(&self.core, &roster, change)));
-        let call = LeaderCall { model: model.clone(), ask: Ask::Propose { entry } };
+        let call = LeaderCall { model: model.clone(), ask: Ask::Propose { entry, since: 0 } };
         for voter in known.voters {
             let _refused: Option<LeaderReply> = self.call(voter, Service::Leader, &call).await;
         }

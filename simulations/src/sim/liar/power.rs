@@ -82,7 +82,7 @@ impl Liar {
             _ => Some(ControlEntry::ModelDropped),
         };
         if let Some(entry) = entry {
-            let ask = Ask::Propose { entry: Box::new(Verbatim::new(entry)) };
+            let ask = Ask::Propose { entry: Box::new(Verbatim::new(entry)), since: 0 };
             let _refused = self.core.ask_leader(model, ask).await;
         }
     }
