@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -12,11 +13,12 @@ from ._calls import Caller
 from ._episodes import Episodes
 from ._errors import Error, Notices, notify
 from ._failures import FailurePolicy
-from ._metrics import Evaluation, Step, evaluation_of, step_of
+from ._metrics import Evaluation, Step, evaluation_of
 from ._node import PATIENCE_S, Node, Refused
 from ._progress import Progress
 from ._rewards import Rewards
 from ._solver import Solver
+from ._steps import StepReader, StepRecord, records_of
 
 _LOOK_EVERY_S = 0.2
 # Shorter waits are a part of every election.
@@ -45,7 +47,7 @@ class Job:
         entry = self._entry()
         self.name = entry["name"]
         self.model = entry["model"]
-        self._yielded = Step(0, 0, 0.0, {})
+        self._steps = StepReader()
         self._is_stopped = False
         first = entry.get("warm_start")
         self.warm_start = Job(node, first, None) if first else None
@@ -61,24 +63,23 @@ class Job:
             if self.warm_start is not None and self.warm_start._entry(evaluations=False)["end"] is None:
                 notify(f"job {self.name} begins after its warm start, whose steps `job.warm_start` yields")
                 self.warm_start.wait()
-            if entry["end"] is None or entry["steps"] > self._yielded.number:
-                progress = Progress(self._node, entry, self._yielded)
+            if entry["end"] is None or entry["steps"] > self._steps.last.number:
+                progress = Progress(self._node, entry, copy.deepcopy(self._steps))
             while True:
                 if isinstance(solver, Rewards):
                     solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
                 if episodes is None and solver is not None and entry["end"] is None:
                     episodes = Episodes(self._node, entry, solver, caller, self._policy)
-                if entry["steps"] > self._yielded.number:
-                    for summary, flat in self._steps_after(self._yielded.version):
-                        self._yielded = step_of(self._yielded.number + 1, summary, flat)
-                        yield self._yielded
+                if entry["steps"] != self._steps.last.number:
+                    for step, _ in self._steps.read(self._records_after, entry["steps"]):
+                        yield step
                 if entry.get("failure"):
                     raise Error(f"job {self.name} has failed, because {entry['failure']}")
                 if episodes is not None and episodes.failure is not None:
                     raise episodes.failure
                 if entry["end"] is not None:
                     if progress is not None:
-                        progress.finish()
+                        progress.finish(entry["steps"])
                     return
                 caller.serve(_LOOK_EVERY_S)
                 entry = self._entry(evaluations=False, pause=caller.serve)
@@ -163,10 +164,12 @@ class Job:
         return f"{self.model}@{version}"
 
     def _steps_after(self, version: int) -> list[tuple[dict[str, Any], dict[str, float]]]:
+        return [(record.summary, record.metrics) for record in self._records_after(version)]
+
+    def _records_after(self, version: int) -> list[StepRecord]:
         while True:
             try:
-                listed = self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}&flat=true")
-                return [(step, flat) for step, flat in zip(listed["steps"], listed.get("flat_metrics", [])) if step["job"] == self.id]
+                return records_of(self.id, self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}&flat=true"))
             except Refused as error:
                 if error.status != 503:
                     raise

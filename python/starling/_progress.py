@@ -12,8 +12,9 @@ import time
 from typing import Any
 
 from ._errors import notify, without_numbers
-from ._metrics import Step, step_of, with_ends
+from ._metrics import with_ends
 from ._node import Node, Refused
+from ._steps import StepReader, StepRecord, records_of
 
 # A status has all evaluations, so it grows with the job's age.
 _LOOK_EVERY_S = 5
@@ -30,8 +31,8 @@ _RECENT_STEPS = 20
 class Progress:
     """Reports from a thread of its own, because a reward function or the loop's body may hold the caller's for minutes."""
 
-    def __init__(self, node: Node, entry: dict[str, Any], last: Step) -> None:
-        self._node, self._entry, self._last = node, entry, last
+    def __init__(self, node: Node, entry: dict[str, Any], steps: StepReader) -> None:
+        self._node, self._entry, self._steps = node, entry, steps
         self._seconds: collections.deque[float] = collections.deque(maxlen=_RECENT_STEPS)
         self._waits: dict[str, float] = {}
         self._told_at = time.monotonic()
@@ -40,12 +41,12 @@ class Progress:
         self._thread = threading.Thread(target=self._run, name="starling-progress", daemon=True)
         self._thread.start()
 
-    def finish(self) -> None:
+    def finish(self, committed: int) -> None:
         """Reports the last steps of a job that is over."""
         self.close()
         self._thread.join()
         with contextlib.suppress(Refused):
-            self._read_steps()
+            self._read_steps(committed)
         notify(self._line())
 
     def close(self) -> None:
@@ -60,7 +61,7 @@ class Progress:
                 self._read_steps()
                 doing = [*(loading["text"] for loading in status["loading"]), self._leader()]
                 # The leader speaks of its next job then.
-                if self._last.number == self._entry["of"] and self._has_ended():
+                if self._steps.last.number == self._entry["of"] and self._has_ended():
                     return
             except Refused as error:
                 doing = [str(error)]
@@ -79,14 +80,19 @@ class Progress:
         jobs = self._get(f"jobs?progress_of={self._entry['model']}")["jobs"]
         return any(job["job"] == self._entry["job"] and job.get("end") for job in jobs)
 
-    def _read_steps(self) -> None:
-        listed = self._get(f"steps/{self._entry['model']}?from={self._last.version + 1}&flat=true")
-        for summary, flat, notices in zip(listed["steps"], listed.get("flat_metrics", ()), listed.get("notices", ())):
-            if summary["job"] == self._entry["job"]:
-                self._last = step_of(self._last.number + 1, summary, flat)
-                self._seconds.append(summary["at"] / 1000)
-                if notices and self._last.number > self._entry["steps"] - _RECENT_STEPS:
-                    notify(f"step {self._last.number}: {'; '.join(notices)}")
+    def _records_after(self, version: int) -> list[StepRecord]:
+        return records_of(self._entry["job"], self._get(f"steps/{self._entry['model']}?from={version + 1}&flat=true"))
+
+    def _read_steps(self, committed: int = 0) -> None:
+        previous = self._steps.last
+        for step, record in self._steps.read(self._records_after, committed):
+            if previous.number and record.summary["parent"] != previous.version:
+                notify(f"after step {previous.number}, the job goes on with step {step.number} of another branch: see `starling status`")
+                self._seconds.clear()
+            previous = step
+            self._seconds.append(record.summary["at"] / 1000)
+            if record.notices and step.number > self._entry["steps"] - _RECENT_STEPS:
+                notify(f"step {step.number}: {'; '.join(record.notices)}")
 
     def _tell_waits(self, waits: list[dict[str, Any]]) -> None:
         current = {without_numbers(wait["text"]): wait for wait in waits if wait["reason"] not in _USUAL_WAITS}
@@ -102,7 +108,7 @@ class Progress:
         return str(model.get("at_leader_error") or activity.get("doing") or model.get("wait") or "")
 
     def _line(self) -> str:
-        step, steps, metrics = self._last, self._entry["of"], self._last.metrics
+        step, steps, metrics = self._steps.last, self._entry["of"], self._steps.last.metrics
         parts = [f"{self._entry['name']}: step {step.number}/{steps}"]
         if step.number and not math.isnan(step.reward):
             parts.append(with_ends(f"reward {step.reward:.3f}", step.ends, step.unscored))

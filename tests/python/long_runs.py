@@ -14,7 +14,7 @@ from unittest import mock
 
 from guest import OPTIONS, Node, until
 from journey import REPOSITORY, ROWS, Case, _node, command, correct, starling
-from starling import _failures, _job
+from starling import _failures, _job, _steps
 
 
 def answer(episode):
@@ -137,6 +137,28 @@ class Failures(Case):
         until(lambda: not job._node.request(path)["jobs"])
         with mock.patch.object(_job, "_UNLISTED_MAX_S", 0):
             self.assertRaisesRegex(starling.Error, "has not listed job", job.wait)
+
+
+class Branches(unittest.TestCase):
+    def test_steps_keep_their_numbers_when_the_job_goes_on_in_another_branch(self):
+        reader = _steps.StepReader()
+
+        def read(*versions):
+            summaries = [
+                {"version": version, "parent": parent, "metrics": {"episodes": {}, "reward": {}}}
+                for parent, version in zip((10, *versions), versions)
+            ]
+
+            def fetch(after):
+                return [_steps.StepRecord(summary, {}, []) for summary in summaries if summary["version"] > after]
+
+            return [(step.number, step.version) for step, _ in reader.read(fetch, len(versions))]
+
+        self.assertEqual(read(11, 12, 13), [(1, 11), (2, 12), (3, 13)])
+        self.assertEqual(read(11, 112), [(2, 112)])
+        self.assertEqual(read(11, 12, 13, 14), [(4, 14)])
+        self.assertEqual(read(11, 12, 13, 14, 215), [(5, 215)])
+        self.assertEqual(read(11, 12, 13, 14, 215), [])
 
 
 class Outages(Case):
