@@ -148,6 +148,10 @@ class Tool:
         return {"type": "function", "function": self.definition}
 
 
+class _CutOff(str):
+    """The end of a loop whose completion was cut off. A result does not report it, as only the node knows which limit did that."""
+
+
 @dataclasses.dataclass
 class ToolRun:
     """What `Episode.use_tools` returns."""
@@ -157,7 +161,10 @@ class ToolRun:
     metrics: dict[str, float]
     """The numbers of calls and of failed calls, in total and for each tool."""
     end: Literal["max_turns", "max_tokens", "context", "truncated"] | None = None
-    """The limit that stopped the loop, or `None` if the model answered without a call."""
+    """The limit that stopped the loop, or `None` if the model answered without a call.
+
+    It is `"truncated"` whichever limit cut off a completion. If you pass it on in a `Result`, the node records that limit.
+    """
 
     @property
     def answer(self) -> str:
@@ -421,7 +428,7 @@ class _ToolLoop:
         while True:
             messages.append(answer)
             if answer.finish_reason == "length":
-                return ToolRun(messages, self._metrics, "truncated")
+                return ToolRun(messages, self._metrics, typing.cast(Literal["truncated"], _CutOff("truncated")))
             if not answer.get("tool_calls"):
                 return ToolRun(messages, self._metrics)
             if iterations == self._iterations_max:
@@ -588,7 +595,7 @@ def _result_fields(returned: Any) -> dict:
     fields: dict = {"reward": returned.reward, "metrics": returned.metrics}
     if returned.reward is None:
         fields.update(reward=0, unscored=True)
-    if returned.end:
+    if returned.end and not isinstance(returned.end, _CutOff):
         fields["end"] = returned.end
     if returned.mask:
         fields["mask"] = True

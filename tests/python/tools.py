@@ -113,6 +113,28 @@ class Tools(Scripted):
                 step = self.step(completions, tools=[tool("read", read)], **keys)
                 self.assertEqual((step.ends, step.reward, set(ran), len(self.results())), ({end: 2}, 0.5, lengths_read, results))
 
+    def test_a_completion_that_is_cut_off_ends_the_episode_under_its_limit(self):
+        def agent(episode):
+            run = episode.use_tools(episode.task["prompt"], tools)
+            return starling.Result(episode.seed % 97 if (run.end, run.answer) == ("truncated", "") else "no cut", run.metrics, run.end)
+
+        def self_reporting(episode):
+            episode.chat(QUESTION)
+            return starling.Result(0, end="truncated")
+
+        tools = [tool("read", str)]
+        completions = [call("read"), "Over!"]
+        with steered() as prompts:
+            self.submit(completions, tools=tools).wait()
+        # The context has room for the first of a completion's two tokens.
+        filling = [{"prompt": [{"role": "user", "content": "Go." + "x" * (2047 - min(map(len, prompts)))}]}]
+        for end, tasks, limits in [("max_tokens", TASKS, {"max_tokens": 3}), ("context", filling, {})]:
+            for loop in ({"tools": tools}, {"agent": agent, "reward": None}):
+                with self.subTest(end=end, loop=list(loop)):
+                    step = self.step(completions, tasks=tasks, episode={**limits, "mask": [end]}, **loop)
+                    self.assertEqual((step.ends, step.metrics["train/trained_tokens"]), ({end: 2}, 0))
+        self.assertEqual(self.step(completions, agent=self_reporting, reward=None).ends, {"truncated": 2})
+
     def test_an_agent_runs_the_same_loop(self):
         def agent(episode):
             run = episode.use_tools(QUESTION, keys["tools"])
