@@ -8,6 +8,7 @@ import dataclasses
 import functools
 import math
 import re
+import statistics
 import threading
 import types
 from collections.abc import Callable, Sequence
@@ -39,7 +40,7 @@ class _Score:
     """NaN stands for `None`, as in TRL."""
 
     reward: float
-    logged: dict[str, float]
+    logged: list[tuple[str, float]]
 
 
 class Rewards:
@@ -110,19 +111,32 @@ class Rewards:
         if kind in self._rewarding_classes:
             functions.append(_Function(kind.__name__, kind.get_reward, 1.0))
             by_function.append(calls.each(functools.partial(_environment_score, calls), completions))
-        results = [self._result(first, functions, [scores[index] for scores in by_function]) for index in range(len(completions))]
-        return list(map(_with_tool_run, results, completions))
+        return [
+            self._with_logged(_with_tool_run(self._result(first, functions, scores), completion), scores)
+            for completion, scores in zip(completions, zip(*by_function))
+        ]
 
     def _result(self, episode: Episode, functions: Sequence[_Function], scores: Sequence[_Score]) -> Result:
         given = [(function, score.reward) for function, score in zip(functions, scores) if not math.isnan(score.reward)]
-        metrics = {name: value for score in scores for name, value in score.logged.items()}
-        metrics.update({function.name: reward for function, reward in given}, unscored=not given)
+        metrics = {**{function.name: reward for function, reward in given}, "unscored": not given}
         if given:
             return Result(sum(function.weight * reward for function, reward in given), metrics)
         what = "such completions get no advantage, and are left out of the mean reward"
         self._notices.add(f"every reward function returned None for a completion of {task_name(episode)}; {what}", what)
         # None is the functions' choice, so the job's `limit_reward` must not replace it.
         return Result(None, metrics, end="done")
+
+    def _with_logged(self, result: Result, scores: Sequence[_Score]) -> Result:
+        """Adds the mean of the values that any function has logged under a name."""
+        values: dict[str, list[float]] = {}
+        for name, value in (entry for score in scores for entry in score.logged):
+            if name in result.metrics:
+                self._notices.add(f"log_metric: the values of `{name}` are left out, because a reward or a built-in metric has that name")
+            elif not math.isfinite(value):
+                self._notices.add(f"log_metric: the values of `{name}` that are not finite are left out")
+            else:
+                values.setdefault(name, []).append(value)
+        return dataclasses.replace(result, metrics={**result.metrics, **{name: statistics.fmean(own) for name, own in values.items()}})
 
     def _scores(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
         failure = None
@@ -143,13 +157,16 @@ class Rewards:
         return scores
 
     def _call(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
-        logged: dict[str, float] = {}
+        def log_metric(name: str, value: float) -> None:
+            logged.append((name, float(value)))
+
+        logged: list[tuple[str, float]] = []
         row = {name: value for name, value in task.items() if name not in ("prompt", "completion")}
         # A function may change its arguments, and then be called again.
         rows = [copy.deepcopy({**row, "prompts": it.prompt, "completions": it.value, "completion_ids": it.ids}) for it in completions]
         arguments: dict[str, Any] = {name: [row[name] for row in rows] for name in rows[0]}
         # There is no table of completions to which `log_extra` could add a column.
-        arguments.update(trainer_state=self.state, log_metric=logged.__setitem__, log_extra=lambda column, values: None)
+        arguments.update(trainer_state=self.state, log_metric=log_metric, log_extra=lambda column, values: None)
         if completions[0].environment is not None:
             arguments["environments"] = [completion.environment for completion in completions]
         with calls.slot(self._scoring):
@@ -160,7 +177,7 @@ class Rewards:
 def _environment_score(calls: Calls, completion: Completion) -> _Score:
     name = f"{type(completion.environment).__name__}.get_reward"
     (reward,) = _rewards(name, [call_of_user(calls, name, completion.environment.get_reward)], 1)
-    return _Score(reward, {})
+    return _Score(reward, [])
 
 
 def _with_tool_run(result: Result, completion: Completion) -> Result:

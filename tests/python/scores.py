@@ -60,6 +60,34 @@ class Groups(Case):
 
 
 class Values(Case):
+    def test_every_logged_value_counts_or_is_named(self):
+        def first(completions, log_metric, **_):
+            for value in (10, 20, 60):
+                log_metric("own", value)
+            log_metric("shared", 1)
+            log_metric("shared", 2)
+            log_metric("second", 5)
+            return [0] * len(completions)
+
+        def second(completions, log_metric, **_):
+            log_metric(name="shared", value=9)
+            log_metric("own", math.nan)
+            return [1] * len(completions)
+
+        def single(completions, log_metric, **_):
+            log_metric("calls", len(completions))
+            log_metric("calls", 3)
+            return [0]
+
+        job = self.train(tasks=ROWS, heldout=ROWS[:1], reward=[first, second, single], evaluate={"at_end": True, "samples": 2})
+        (step,) = job
+        (evaluation,) = job.evaluations
+        for name, mean in {"own": 30, "shared": 4, "calls": 2, "second": 1}.items():
+            for metrics in (step.metrics, evaluation.metrics):
+                self.assertEqual([value for tag, value in metrics.items() if name in tag.split("/")], [mean], name)
+        self.assert_told("the values of `second` are left out")
+        self.assert_told("the values of `own` that are not finite")
+
     def test_a_sorted_held_out_set_is_sampled_alike_in_every_evaluation(self):
         rows = [{"prompt": "1", "is_negative": number < 300} for number in range(600)]
         job = self.train(tasks=rows, heldout=rows, reward=lambda is_negative, **_: is_negative, sampling={"max_tokens": 1})
