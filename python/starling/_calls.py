@@ -91,8 +91,11 @@ class Calls:
         """The result of an awaitable, or any other value as it is."""
         return self._result(_in_event_loop(value)) if inspect.isawaitable(value) else value
 
-    def each(self, function: Callable[[Item], Result], items: Sequence[Item]) -> list[Result]:
-        """Calls `function` on a thread for each item. Unlike those of an executor, these threads do not delay an exit."""
+    def each(self, function: Callable[[Item], Result], items: Sequence[Item], waits_for_all: bool = False) -> list[Result]:
+        """Calls `function` on a thread for each item. Unlike those of an executor, these threads do not delay an exit.
+
+        With `waits_for_all`, an exception is raised only once all calls have ended.
+        """
 
         def run(item: Item, future: Future[Result]) -> None:
             if future.set_running_or_notify_cancel():
@@ -108,6 +111,8 @@ class Calls:
         with self._counting(-1):
             for pair in zip(items, futures):
                 threading.Thread(target=run, args=pair, name="starling-episode", daemon=True).start()
+            while waits_for_all and not self.is_closed and wait(futures, 0.2).not_done:
+                pass
             return [self._result(future) for future in futures]
 
     @contextlib.contextmanager

@@ -80,6 +80,8 @@ class Job:
                 if entry["end"] is not None:
                     if progress is not None:
                         progress.finish(entry["steps"])
+                    # Its idle environments may hold sessions that the next job needs.
+                    self._solver = None
                     return
                 caller.serve(_LOOK_EVERY_S)
                 entry = self._entry(evaluations=False, pause=caller.serve)

@@ -70,13 +70,22 @@ class Rewards:
         # The part of transformers' `TrainerState` that schedules of rewards read.
         self.state = types.SimpleNamespace(global_step=0, max_steps=0)
         # Completions that wait for their group hold no slot, and leave room for as many that are sampled.
-        self.takes_groups, self.open_max = bool(listed or self._rewarding_classes), 2 * concurrency
+        # But they hold their environments.
+        self._has_environments = tool_use is not None and tool_use.has_environments
+        self.takes_groups, self.open_max = bool(listed or self._rewarding_classes), concurrency * (1 if self._has_environments else 2)
+        self._concurrency = concurrency
+        self._environments, self._reserving = threading.Semaphore(concurrency), threading.Semaphore()
         self._sampling, self._scoring = threading.Semaphore(concurrency), threading.Semaphore(concurrency)
         self._notices, self._skipped = Notices(), Notices()
 
     def solve(self, node: Node, calls: Calls, episodes: list[Episode]) -> list[Any]:
         """For each episode the weighted sum of the rewards, and each of them as a metric."""
         with contextlib.ExitStack() as after_scoring:
+            if self._has_environments:
+                # A group is scored with all its environments, so two groups that each had a part would wait for each other.
+                with calls.slot(self._reserving):
+                    for _ in episodes[: self._concurrency]:
+                        after_scoring.enter_context(calls.slot(self._environments))
             return self._solve(node, calls, episodes, after_scoring)
 
     def _solve(self, node: Node, calls: Calls, episodes: list[Episode], after_scoring: contextlib.ExitStack) -> list[Any]:
@@ -90,7 +99,8 @@ class Rewards:
         if _images.names_files(first.task):
             self._notices.add("paths and URLs in the columns `image` and `images` are not opened: give the rows PIL images")
         try:
-            completions = calls.each(sample, episodes)
+            # If one episode fails, the others must give their environments back before the next group makes new ones.
+            completions = calls.each(sample, episodes, waits_for_all=self._has_environments)
         except BadPrompt as error:
             self._skipped.add(f"{task_name(first)} is skipped: {error}")
             return [Result(None, {"unscored": True})] * len(episodes)

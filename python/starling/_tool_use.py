@@ -15,9 +15,9 @@ from typing import Any, Union
 from . import _images
 from ._agent import _TOOLS_WITH_METRICS_MAX, Episode, Tool, Unavailable, _call_arguments, _ToolLoop, _tools_by_name
 from ._calls import Calls
-from ._completions import Completion, Conversation
+from ._completions import BadPrompt, Completion, Conversation
 from ._errors import EpisodeError, Notices, notify
-from ._node import Node
+from ._node import Node, Refused
 
 Tools = Sequence[Union[Callable[..., Any], Tool]]
 EnvironmentFactory = Union[Callable[[], Any], Mapping[str, Callable[[], Any]]]
@@ -38,7 +38,8 @@ class _Pool:
         self.kind = type(first)
         if not callable(getattr(first, "reset", None)):
             raise TypeError(f"environment_factory: expected a method `reset` in {self.kind.__name__}, got none")
-        self.tools = _tools_by_name([*functions, *Tool.of_methods(first)])
+        # The tools themselves would keep the first environment alive after it was replaced.
+        self.schemas = {name: tool.schema for name, tool in _tools_by_name([*functions, *Tool.of_methods(first)]).items()}
         self.idle: queue.SimpleQueue[Any] = queue.SimpleQueue()
         self.idle.put(first)
 
@@ -56,8 +57,11 @@ class ToolUse:
         self._has_named_pools = isinstance(factory, Mapping)
         factories = factory if isinstance(factory, Mapping) else {} if factory is None else {"": factory}
         self._pools = {name: _Pool(make, tools) for name, make in factories.items()}
-        everywhere = {**self._functions, **{name: tool for pool in self._pools.values() for name, tool in pool.tools.items()}}
-        self.schemas = [tool.schema for tool in everywhere.values()]
+        self.has_environments = bool(self._pools)
+        everywhere = {name: tool.schema for name, tool in self._functions.items()}
+        for pool in self._pools.values():
+            everywhere.update(pool.schemas)
+        self.schemas = list(everywhere.values())
         if len(everywhere) > _TOOLS_WITH_METRICS_MAX:
             notify(f"only the first {_TOOLS_WITH_METRICS_MAX} tools get metrics of their own; the totals count all {len(everywhere)}")
 
@@ -82,13 +86,18 @@ class ToolUse:
             environment = call_of_user(calls, "environment_factory", pool.factory)
         observation = call_of_user(calls, f"{pool.kind.__name__}.reset", functools.partial(_reset, environment, row))
         loop = _ScriptLoop(self, calls, _tools_by_name([*self._functions.values(), *Tool.of_methods(environment)]))
-        completion = self._converse(node, episode, _with_observation(prompt, observation), loop, environment)
 
         def reuse() -> None:
             # An abandoned call may still change its environment.
             if not loop.has_abandoned_call and not calls.is_closed:
                 pool.idle.put(environment)
 
+        try:
+            completion = self._converse(node, episode, _with_observation(prompt, observation), loop, environment)
+        except (BadPrompt, Refused):
+            # The environment is not to blame for these. After any other failure its connection may be broken.
+            reuse()
+            raise
         after_scoring.callback(reuse)
         return completion
 

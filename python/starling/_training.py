@@ -84,7 +84,8 @@ def train(
         loss: A function that computes the loss of each token from arguments such as `logp`, `old_logp` and `advantage`.
             It is called once, to record a formula. The formula's lines as a dict work too.
         advantage: The same for the advantage of each episode of a group, from `reward`, `length`, `truncated` and `metric`.
-        concurrency: The most episodes of an agent, or completions, that run at once.
+        concurrency: The most episodes of an agent, or completions, that run at once. An `environment_factory` makes at most so
+            many objects, or those of one group if that is larger.
         episode_timeout: The seconds after which an episode is abandoned and retried, not counting its waits for the model.
             With it, ordinary reward functions and tools do not run on the main thread.
         max_error_rate: The share of recent episodes, such as 0.05, that may fail and be retried before `EpisodeError` is raised.

@@ -1,13 +1,17 @@
 """`tools`, `environment_factory` and the export of episodes, with a scripted model. `starling` must be in PATH."""
 
 import asyncio
+import gc
+import itertools
 import json
 import subprocess
 import sys
 import threading
 import time
 import unittest
+import weakref
 
+from guest import until
 from journey import NODE, ROWS, Case, _node, command, correct, starling
 from scripted_tools import QUESTION, SCRIPTS, TEMPLATE, Counter, call, lengths, multiply, steered, write_model
 
@@ -61,6 +65,41 @@ class Tools(Scripted):
         self.assertEqual(self.arguments["prompts"][0], [{"role": "user", "content": " Count to 3."}])
         with self.assertRaisesRegex(starling.EpisodeError, r"`environment` with one of \['other'\], got 'count'"):
             self.step([], environment_factory={"other": Counter}, tasks=tasks)
+
+    def test_environments_number_at_most_the_concurrency_or_one_group(self):
+        class Session(Counter):
+            def __init__(self):
+                made.append(weakref.ref(self))
+
+        def are_all_deleted():
+            gc.collect()
+            return not any(reference() for reference in made)
+
+        keys = {"environment_factory": Session, "reward": None, "groups_per_step": 4, "heldout": TASKS}
+        for concurrency, group_size in [(4, 2), (3, 2), (1, 3)]:
+            with self.subTest(concurrency=concurrency, group_size=group_size):
+                made = []
+                sizes = {"concurrency": concurrency, "group_size": group_size, "evaluate": {"at_end": True, "samples": 7}}
+                step = self.step(SCRIPTS["environment"][1], **keys, **sizes)
+                self.assertEqual((step.reward, self.job.evaluations[0].reward), (1, 1))
+                self.assertLessEqual(len(made), max(concurrency, group_size))
+                until(are_all_deleted)
+
+    def test_only_an_environment_that_has_failed_is_replaced(self):
+        class Session(Counter):
+            def __init__(self):
+                made.append(self)
+
+            def reset(self, target, text="", **row):
+                if next(resets) == 0:
+                    raise starling.Unavailable("the connection broke")
+                return super().reset(target) + text
+
+        made, resets = [], itertools.count()
+        tasks = [*TASKS, {"target": 3, "text": "x" * 3000}]
+        self.step(SCRIPTS["environment"][1], environment_factory=Session, tasks=tasks, concurrency=2, groups_per_step=4, reward=None)
+        self.assert_told("is skipped")
+        self.assertEqual(len(made), 3)
 
     def test_an_environment_needs_neither_tasks_nor_a_reward_function(self):
         class Own(Counter):
