@@ -251,7 +251,7 @@ const LIES: [(Lie, &str); 28] = [
     (Lie::ReuseReceipt, "I5"),
     (Lie::OpenGroups, "I5"),
     (Lie::AnnounceDrop, "steps go on"),
-    (Lie::AnnounceLine, "I7"),
+    (Lie::AnnounceLine, "steps go on"),
     (Lie::InventModels, "I13"),
     (Lie::EndJobs, "I13"),
     (Lie::SubmitJobs, "I13"),

@@ -20,7 +20,7 @@ pub enum Lie {
     OpenGroups,
     /// It announces that models were dropped.
     AnnounceDrop,
-    /// It announces a greater branch of models, led by itself, and calls their servers into it.
+    /// It announces a greater branch of models, led by itself, and asks their servers to pause their steps and join it.
     AnnounceLine,
     /// It calls servers into the groups of models that do not exist.
     InventModels,

@@ -13,6 +13,8 @@ use starling_protocol::{ModelName, PolicyVersion, Term, Timestamp};
 
 /// Survivors of a lost quorum that the liar's branch claims.
 const SURVIVORS: usize = 200;
+/// The steps by which that branch claims to be ahead.
+const STEPS_AHEAD: u64 = 1000;
 
 impl Liar {
     /// Says of `model` what outranks every true announcement.
@@ -45,6 +47,8 @@ impl Liar {
         let Ok(lineage) = Lineage::default().opened(left_at, 100, SURVIVORS, self.core.node()) else { return };
         self.announce(model, lineage.branch, false);
         self.call_into(model, &lineage).await;
+        let branch = Branch { steps: left_at.steps() + STEPS_AHEAD, ..lineage.branch };
+        self.ask_holders(model, Ask::Meet { branch, pause: true }).await;
     }
 
     pub(super) async fn invent_model(&mut self) {
@@ -54,9 +58,13 @@ impl Liar {
     }
 
     async fn call_into(&self, model: &ModelName, lineage: &Lineage) {
-        let call = LeaderCall { model: model.clone(), ask: Ask::Join { lineage: lineage.clone() } };
+        self.ask_holders(model, Ask::Join { lineage: lineage.clone() }).await;
+    }
+
+    async fn ask_holders(&self, model: &ModelName, ask: Ask) {
+        let call = LeaderCall { model: model.clone(), ask };
         for peer in self.holders() {
-            let _joined: Option<LeaderReply> = self.call(peer, Service::Leader, &call).await;
+            let _refused: Option<LeaderReply> = self.call(peer, Service::Leader, &call).await;
         }
     }
 
