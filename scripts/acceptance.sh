@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs stalls shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -162,6 +162,15 @@ real_pools() { pool_tests Speed; }
 former_release() { pool_tests FormerRelease; }
 large_tasks() { ignored large_tasks; }
 stalls() { for _ in {1..20}; do ignored stalls || return; done; }
+home_machines() {
+  local venv="$target/venv-wheel"
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && make packages && python3 -m venv "$venv" || return
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --force-reinstall "$target"/packages/*.whl &&
+    STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" PATH="$venv/bin:$PATH" \
+      "$venv/bin/python" tests/python/home_machines.py TwoServers RealModel
+}
+# It runs only when it is named, because it needs STARLING_TEST_PREVIOUS, the program of release 0.5.0.
+previous_release() { PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease; }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
 }
@@ -232,6 +241,7 @@ subject() {
     timing) echo node/mesh node/agents node/core/src/client node/daemon/src/dashboard/web tests/tests/{life,throughput}.rs ;;
     large_tasks) echo node/job protocol/src/task{,.rs} node/core/src/{task_sets.rs,blobs,client/long_tasks.rs} tests/tests/large_tasks.rs ;;
     stalls) echo node/mesh node/core/src/{blobs,leader,rollouts,deadlines.rs,task.rs} tests/tests/stalls.rs ;;
+    home_machines | previous_release) echo node/core/src/{consensus,stopping.rs} protocol/src/meeting.rs "${python[@]}" tests/python/home_machines.py ;;
     long_jobs) echo storage node/core/src/consensus protocol/src/{control,consumed,job_state}.rs node/core/tests/consensus ;;
     shared_steps | former_release) echo node/compute/src/train node/core/src/leader/sharing protocol/src/shared_step tests/tests/shared_steps.rs tests/python/pools.py ;;
     real_pools) echo protocol/src/{ledger,shared_step,volunteers} node/core/src/{client,leader} tests/python/pools.py ;;
@@ -274,7 +284,7 @@ if [ $# -eq 0 ]; then
   done
 fi
 for part in "$@"; do
-  [[ " ${all[*]} learning former_release " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]} learning former_release, got $part" >&2; exit 2; }
+  [[ " ${all[*]} learning former_release previous_release " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]} learning former_release previous_release, got $part" >&2; exit 2; }
 done
 # A part whose tests were skipped must not go on record as passed.
 export STARLING_TEST_SKIP=never
