@@ -155,7 +155,8 @@ class Episodes:
 
     def _drop_revoked(self, attempt: _Attempt) -> None:
         if not self._closed.is_set():
-            self._retries.add(f"the node has revoked an episode of {_task(attempt.leases)}; such episodes are abandoned", "revoked")
+            notice = "it was late, was no longer needed, or lost its lease. Such episodes run again if the job needs them"
+            self._retries.add(f"the node has revoked an episode of {_task(attempt.leases)}: {notice}", "revoked")
         self._release(attempt)
 
     def _time_out(self, attempt: _Attempt) -> None:

@@ -87,7 +87,10 @@ class Progress:
         previous = self._steps.last
         for step, record in self._steps.read(self._records_after, committed):
             if previous.number and record.summary["parent"] != previous.version:
-                notify(f"after step {previous.number}, the job goes on with step {step.number} of another branch: see `starling status`")
+                notify(
+                    f"the job's servers were separated, and step {step.number} continues another history than step {previous.number}. "
+                    "When all servers meet, the longer history goes on, and the other one's newest weights are set aside."
+                )
                 self._seconds.clear()
             previous = step
             self._seconds.append(record.summary["at"] / 1000)
