@@ -159,7 +159,7 @@ class Job:
             # The model's own `best` is that of its newest job.
             version = f"best-{self.id[:8]}"
         elif version is None:
-            steps = self._steps_after(max(self._yielded.version - 1, 0))
+            steps = self._steps_after(max(self._steps.last.version - 1, 0))
             if not steps:
                 raise Error(f"job {self.name} has no step to export: iterate over it, or call `wait()`")
             version = steps[-1][0]["version"]
