@@ -157,10 +157,12 @@ fault = [
 ]
 "#;
 
-/// Each client takes its episodes along, and few are left in the end.
+/// Each client takes its episodes along, and few are left in the end. With agents that hang, the job would get a short
+/// straggler timeout, and its steps would pass over the lost groups.
 const CLIENTS_LOST: &str = r#"
 name = "clients-lost"
 about = "Most clients die, half of them at a time."
+job.agent_hang = 0.0
 [[node]]
 role = "server"
 count = 3
