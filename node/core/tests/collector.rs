@@ -120,6 +120,17 @@ fn a_consumed_rollout_goes_after_its_time_and_an_unconsumed_one_never() {
 }
 
 #[test]
+fn rollouts_that_expired_while_a_node_was_off_stay_ten_minutes_unless_its_disk_is_full() {
+    let start = FIRST + 10_000 * HOUR;
+    for (after_s, is_full, deleted) in [(599, false, 0), (600, false, 4), (0, true, 4)] {
+        let r = replica(2);
+        let known = r.known(start + Duration::from_secs(after_s));
+        let collected = Collector::starting_at(start, &config()).step(&*r.store, &known, &config(), is_full).unwrap();
+        assert_eq!(collected.rollouts, deleted, "after {after_s} s");
+    }
+}
+
+#[test]
 fn what_a_job_leaves_over_goes_after_its_time_once_the_job_has_ended() {
     let mut r = replica(2);
     // The rollout of an episode that ended at 2 ms.

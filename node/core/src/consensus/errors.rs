@@ -145,7 +145,7 @@ pub(super) enum MeetingError {
     NoSummary { node: NodeId, reason: MemberError },
     #[error("the branch of {} ({branch}) wins, and one of its servers has yet to take this node in", node.short())]
     WinnerNotReady { node: NodeId, branch: Branch },
-    #[error("the branch of {} ({branch}) wins, and has yet to set this node's versions aside; its status says why", node.short())]
+    #[error("the branch of {0} ({branch}) wins, and this node joins it once {0} has set its versions aside; `starling status` on {0} shows what that waits for", node.short())]
     NotSetAside { node: NodeId, branch: Branch },
     #[error("the branch of {0} wins, but its release cannot set this node's versions aside: update {0}", node.short())]
     OutdatedWinner { node: NodeId },

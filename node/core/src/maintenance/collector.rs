@@ -35,6 +35,8 @@ const RECLAIM_SHARE: u64 = 4;
 
 /// Rollouts that cannot count any more are read to learn their age: so often in the time for which they are kept.
 const LEFT_OVER_LOOKS: u32 = 24;
+/// Rollouts that expired while the node was off stay for so long after its start, so that its owner can still export them.
+const KEPT_AFTER_START: Duration = Duration::from_secs(600);
 
 /// The node's knowledge when it collects.
 #[derive(Clone, Debug)]
@@ -66,6 +68,8 @@ pub struct Collected {
 /// The walk over rollouts and chunks, a piece at a time.
 #[derive(Clone, Debug, Default)]
 pub struct Collector {
+    /// Until then no rollout is deleted, unless the disk is full.
+    rollouts_kept_until: Timestamp,
     rollouts_after: Option<(JobId, RolloutId)>,
     /// The time when each job was first seen to be over.
     over_since: BTreeMap<JobId, Timestamp>,
@@ -98,6 +102,12 @@ impl Orphan {
 }
 
 impl Collector {
+    /// The collector of a node that starts at `now`.
+    #[must_use]
+    pub fn starting_at(now: Timestamp, config: &MaintenanceConfig) -> Self {
+        Self { rollouts_kept_until: now + config.rollouts_kept.min(KEPT_AFTER_START), ..Self::default() }
+    }
+
     /// Looks at one page of rollouts, one of chunks, and all files. With `full`, the space is given back to the disk as soon as
     /// anything was deleted.
     ///
@@ -110,7 +120,10 @@ impl Collector {
         config: &MaintenanceConfig,
         full: bool,
     ) -> Result<Collected, StoreError> {
-        let mut done = self.collect_rollouts(store, known, config)?;
+        let mut done = Collected::default();
+        if full || known.now >= self.rollouts_kept_until {
+            done = self.collect_rollouts(store, known, config)?;
+        }
         let named = Named::find(store, known, config)?;
         let of_files = self.collect_files(store, &named.files, known, config)?;
         let of_blobs = self.collect_blobs(store, &named.chunks, known, config)?;

@@ -150,7 +150,7 @@ impl Maintenance {
         let mut members = self.services.membership.watch_holders();
         let mut absences = Absences::default();
         let mut sweep = Sweep::default();
-        let mut collector = Collector::default();
+        let mut collector = Collector::starting_at((self.services.clock)(), &self.config);
         let mut next_collection = started;
         // A node that has just started knows no other, and all others would seem to have lost everything.
         let ready = started + self.config.grace;
