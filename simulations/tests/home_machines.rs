@@ -13,9 +13,10 @@ use std::sync::Arc;
 const SMALL_JOB: &str = "job.groups_per_step = 1\njob.group_size = 2\njob.agent_hang = 0\njob.weights_kib = 1\n\
     device.default.train_ms = 3000\nconverge_s = 90";
 
-/// `HOMES_SEEDS` raises the number of seeds.
-fn seeds(default: u64) -> std::ops::RangeInclusive<u64> {
-    1..=std::env::var("HOMES_SEEDS").map_or(default, |count| count.parse().expect("a number of seeds"))
+/// `HOMES_FIRST_SEED` and `HOMES_SEEDS` set the first and the last seed.
+fn seeds(last: u64) -> std::ops::RangeInclusive<u64> {
+    let read = |name, default| std::env::var(name).map_or(default, |seed| seed.parse().expect("a seed"));
+    read("HOMES_FIRST_SEED", 1)..=read("HOMES_SEEDS", last)
 }
 
 fn simulate((servers, clients): (u32, u32), settings: &str, faults: &[&str], seed: u64) -> Outcome {
@@ -169,34 +170,44 @@ fn servers_that_stop_at_once_may_return_in_any_order() {
 
 /// A day lasts 600 s, so the default wait of 15 minutes is 6.25 s. Each server's hours overlap with the next one's, and
 /// they differ from seed to seed. Some server is always on, so the hours allow as many steps as a run without faults has.
-#[test]
-#[ignore = "takes a quarter of an hour: the acceptance part `seeds` runs it"]
-fn a_week_of_daily_hours_keeps_most_of_the_steps() {
+fn check_week(servers: u32) {
     const DAY_S: u32 = 600;
-    for servers in [2, 3, 5] {
-        let calm = simulate((servers, 1), &format!("duration_s = {DAY_S}\ndrawn_faults = false"), &[], 1);
-        let steps_per_s = calm.counts.steps as f64 / calm.virtual_time.as_secs_f64();
-        for seed in seeds(30) {
-            let mut rng = ChaCha8Rng::seed_from_u64(seed);
-            let shift_s = DAY_S / servers;
-            let hours = |server: u32| {
-                let away_s = DAY_S - shift_s - rng.random_range(25..150);
-                let at_s = 20 + (server - 1) * shift_s;
-                format!(
-                    "kind = 'stop', nodes = 'server-{server}', at_s = {at_s}, away_s = {away_s}, period_s = {DAY_S}"
-                )
-            };
-            let stops: Vec<String> = (1..=servers).map(hours).collect();
-            let stops: Vec<&str> = stops.iter().map(String::as_str).collect();
-            let week =
-                simulate((servers, 1), &format!("duration_s = {}\ngeneration_after_s = 6.25", 7 * DAY_S), &stops, seed);
-            let share = surviving_steps(&week).len() as f64 / (steps_per_s * week.virtual_time.as_secs_f64());
-            let generation = last_lineage(&week).branch.generation;
-            let kept = set_aside(&week).len();
-            eprintln!(
-                "{servers} servers, seed {seed}: {share:.3} of the steps, generation {generation}, {kept} set aside"
-            );
-            assert!(share >= 0.8, "{servers} servers, seed {seed}: {share}");
-        }
+    let calm = simulate((servers, 1), &format!("duration_s = {DAY_S}\ndrawn_faults = false"), &[], 1);
+    let steps_per_s = calm.counts.steps as f64 / calm.virtual_time.as_secs_f64();
+    for seed in seeds(30) {
+        let mut rng = ChaCha8Rng::seed_from_u64(seed);
+        let shift_s = DAY_S / servers;
+        let hours = |server: u32| {
+            let away_s = DAY_S - shift_s - rng.random_range(25..150);
+            let at_s = 20 + (server - 1) * shift_s;
+            format!("kind = 'stop', nodes = 'server-{server}', at_s = {at_s}, away_s = {away_s}, period_s = {DAY_S}")
+        };
+        let stops: Vec<String> = (1..=servers).map(hours).collect();
+        let stops: Vec<&str> = stops.iter().map(String::as_str).collect();
+        let week =
+            simulate((servers, 1), &format!("duration_s = {}\ngeneration_after_s = 6.25", 7 * DAY_S), &stops, seed);
+        let share = surviving_steps(&week).len() as f64 / (steps_per_s * week.virtual_time.as_secs_f64());
+        let generation = last_lineage(&week).branch.generation;
+        let kept = set_aside(&week).len();
+        eprintln!("{servers} servers, seed {seed}: {share:.3} of the steps, generation {generation}, {kept} set aside");
+        assert!(share >= 0.8, "{servers} servers, seed {seed}: {share}");
     }
+}
+
+#[test]
+#[ignore = "takes ten minutes: the acceptance part `seeds` runs it"]
+fn a_week_of_daily_hours_keeps_most_steps_of_two_servers() {
+    check_week(2);
+}
+
+#[test]
+#[ignore = "takes ten minutes: the acceptance part `seeds` runs it"]
+fn a_week_of_daily_hours_keeps_most_steps_of_three_servers() {
+    check_week(3);
+}
+
+#[test]
+#[ignore = "takes ten minutes: the acceptance part `seeds` runs it"]
+fn a_week_of_daily_hours_keeps_most_steps_of_five_servers() {
+    check_week(5);
 }

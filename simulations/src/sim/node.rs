@@ -20,6 +20,7 @@ use starling_memory_network::MemoryNetwork;
 use starling_protocol::NodeId;
 use starling_protocol::record::{DeviceRecord, NodeRecord, Pause, Role};
 use starling_storage::SharedStore;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -42,10 +43,12 @@ pub(crate) struct SimNode {
     pub(crate) disk_delay: Duration,
     /// What it lies about.
     pub(crate) lies: Vec<Arc<Lies>>,
+    /// The peers that were live at its clean stops. A real node keeps them in its data directory, and dials them all.
+    pub(crate) remembered: BTreeSet<NodeId>,
     device: Device,
-    /// Number of identities so far: a node's key lies on its disk and is lost with it.
     /// Whether its next process plays the next release.
     pub(crate) plays_next_release: bool,
+    /// Number of identities so far: a node's key lies on its disk and is lost with it.
     lives: u32,
     runs: u64,
     running: Option<Running>,
@@ -114,6 +117,7 @@ impl SimNode {
             slowness: Slowness::none(),
             disk_delay: Duration::ZERO,
             lies: Vec::new(),
+            remembered: BTreeSet::new(),
             device,
             plays_next_release: false,
             lives: 1,
@@ -151,6 +155,7 @@ impl SimNode {
         let Some(running) = self.running.as_mut().filter(|running| running.stopping.is_none()) else { return };
         let core = running.core.clone();
         let membership = running.membership.clone();
+        self.remembered.extend(membership.live().into_iter().filter(|peer| *peer != self.id));
         let shutdown = running.shutdown.clone();
         running.stopping = Some(running.scope.spawn(async move {
             if let Some(core) = core {

@@ -218,6 +218,8 @@ impl World {
                 seeds.push(other.id);
             }
         }
+        let remembered = self.nodes[node.0 as usize].remembered.iter().filter(|peer| !seeds.contains(peer));
+        seeds.extend(remembered.copied().collect::<Vec<_>>());
         seeds
     }
 
