@@ -30,14 +30,17 @@ class StepReader:
 
     last: Step = dataclasses.field(default_factory=lambda: Step(0, 0, 0.0, {}))
     _versions: set[int] = dataclasses.field(default_factory=set)
+    # Records that no reachable server has must not cause a read of all steps at every poll.
+    _read_all_at: int = 0
 
     def read(self, fetch: Callable[[int], list[StepRecord]], committed: int = 0) -> Iterator[tuple[Step, StepRecord]]:
         """`fetch` returns the job's steps after a version, and the job is known to have `committed` steps."""
         number, records = self.last.number, fetch(self.last.version)
         # The steps of the branch that goes on may have lower versions than the last one that was read.
-        has_left_branch = records[0].summary["parent"] != self.last.version if records else committed > number
+        has_left_branch = records[0].summary["parent"] != self.last.version if records else number < committed != self._read_all_at
         if number and has_left_branch:
             number, records = 0, fetch(0)
+            self._read_all_at = committed
         for record in records:
             number += 1
             self.last = step_of(number, record.summary, record.metrics)

@@ -160,6 +160,11 @@ class Branches(unittest.TestCase):
         self.assertEqual(read(11, 12, 13, 14, 215), [(5, 215)])
         self.assertEqual(read(11, 12, 13, 14, 215), [])
 
+        fetch = mock.Mock(return_value=[])
+        for _ in range(3):
+            self.assertEqual(list(reader.read(fetch, 6)), [])
+        self.assertEqual(fetch.call_args_list.count(mock.call(0)), 1, "a missing record causes only one read of all steps")
+
 
 class Outages(Case):
     def start_server(self):
