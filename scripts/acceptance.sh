@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes internet timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -146,6 +146,8 @@ browser() {
 }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
+# It needs nginx and tinyproxy.
+internet() { ignored_anywhere internet --test-threads=1 --skip previous_release; }
 # The tests that call `check_timing`, and those that measure nothing but times.
 timing() {
   STARLING_TEST_TIMING=1 cargo test --release --locked --workspace --test integration -- --include-ignored --test-threads=1 \
@@ -170,7 +172,10 @@ home_machines() {
       "$venv/bin/python" tests/python/home_machines.py TwoServers RealModel
 }
 # It runs only when it is named, because it needs STARLING_TEST_PREVIOUS, the program of release 0.5.0.
-previous_release() { PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease; }
+previous_release() {
+  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease &&
+    cargo test --release --locked -p starling-tests --test integration -- --ignored --nocapture tickets::previous_release
+}
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
 }
@@ -238,6 +243,7 @@ subject() {
     browser) echo "${learning[@]}" examples/python/browser.py node/external/src/torch tests/python/images.py ;;
     publish) echo storage node/core/src/{blobs,leader/publish.rs} tests/tests/publish.rs ;;
     homes) echo node/mesh node/transport node/swim tests/tests/homes.rs ;;
+    internet) echo node/mesh node/transport node/core/src/{consensus,membership,blobs} node/daemon/src/admin/{tickets,connect}.rs tests/tests/internet ;;
     timing) echo node/mesh node/agents node/core/src/client node/daemon/src/dashboard/web tests/tests/{life,throughput}.rs ;;
     large_tasks) echo node/job protocol/src/task{,.rs} node/core/src/{task_sets.rs,blobs,client/long_tasks.rs} tests/tests/large_tasks.rs ;;
     stalls) echo node/mesh node/core/src/{blobs,leader,rollouts,deadlines.rs,task.rs} tests/tests/stalls.rs ;;

@@ -232,6 +232,15 @@ pub enum NodeCommand {
     /// List the nodes that the running node knows.
     #[command(after_help = "Example:\n  starling node list --json")]
     List,
+    /// Make the running node dial a member that cannot dial it, now and after every restart.
+    ///
+    /// A node with a public address prints this command if it cannot reach the nodes of its ticket.
+    #[command(after_help = "Example:\n  starling node connect /ip4/203.0.113.7/tcp/4001/p2p/12D3KooW...")]
+    Connect {
+        /// The member's multiaddrs, each with its id at the end, as `starling node list` shows them on that machine.
+        #[arg(required = true, value_name = "ADDRESS", value_delimiter = ',')]
+        addresses: Vec<String>,
+    },
     /// Hand the running node's data over to other nodes, and return when it is safe to stop the node.
     ///
     /// The node stops accepting new claims, inference requests, rollouts and weights, commits the step that it is

@@ -155,6 +155,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
             Box::pin(run_node(&data, &args, ticket)).await?;
         }
         Command::Node(NodeCommand::List) => node::list(&client()?, json).await?,
+        Command::Node(NodeCommand::Connect { addresses }) => node::connect(&client()?, addresses, json).await?,
         Command::Node(NodeCommand::Drain) => node::drain(&client()?, json).await?,
         Command::Node(NodeCommand::Pause { length }) => {
             let length = length.as_deref().map(parse_time).transpose();

@@ -240,6 +240,10 @@ pub struct NodeRecord {
     /// The name that its operator has chosen, which is neither unique nor verified.
     #[serde(default)]
     pub name: Option<String>,
+    /// Those of its addresses that its operator set up to be reached by everybody. A ticket for the public may name
+    /// them.
+    #[serde(default)]
+    pub public_addresses: Vec<String>,
 }
 
 impl NodeRecord {

@@ -16,7 +16,8 @@ pub const PER_SOURCE_MAX: usize = 8;
 const PER_SOURCE_START: usize = 4;
 /// Chunks asked for at once, of all sources: 32 MiB of memory at most.
 pub const IN_FLIGHT_MAX: usize = 32;
-/// Time of a chunk from which on a link counts as busy: more requests at once would only make each answer later.
+/// A link counts as busy when a chunk takes so much longer than the source's fastest one. More requests at once would
+/// only make each answer later.
 const SLOW: Duration = Duration::from_secs(1);
 /// Typical time of a chunk before the first one came.
 const TYPICAL_START: Duration = Duration::from_millis(500);
@@ -54,6 +55,8 @@ struct Source {
     in_flight: usize,
     failures: u32,
     dropped: bool,
+    /// The shortest time of a chunk, which includes the round trip.
+    fastest: Duration,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -87,7 +90,9 @@ impl Transfer {
         let queue = chunks.into_iter().filter(|c| wanted.insert(*c, Chunk::default()).is_none()).collect();
         let mut seen = BTreeSet::new();
         let sources = sources.into_iter().filter(|n| seen.insert(*n));
-        let source = |node| Source { node, window: PER_SOURCE_START, in_flight: 0, failures: 0, dropped: false };
+        let fastest = Duration::MAX;
+        let source =
+            |node| Source { node, window: PER_SOURCE_START, in_flight: 0, failures: 0, dropped: false, fastest };
         Self {
             sources: sources.map(source).collect(),
             wanted,
@@ -183,7 +188,10 @@ impl Transfer {
                     // The first one tells more than the assumption before it.
                     self.typical = if self.measured { (self.typical * 7 + after) / 8 } else { after };
                     self.measured = true;
-                    s.window = if after < SLOW { s.window + 1 } else { s.window - 1 }.clamp(1, PER_SOURCE_MAX);
+                    // The first chunk may have shared a thin link with the other first ones.
+                    let is_busy = after >= SLOW + if s.fastest == Duration::MAX { Duration::ZERO } else { s.fastest };
+                    s.fastest = s.fastest.min(after);
+                    s.window = if is_busy { s.window - 1 } else { s.window + 1 }.clamp(1, PER_SOURCE_MAX);
                 }
                 Outcome::Lacks => {}
                 Outcome::Failed => {
@@ -317,6 +325,17 @@ mod tests {
             t.handle(node, chunk, Outcome::Failed);
         }
         assert!(ask(&mut t, n(1)).is_empty());
+    }
+
+    #[test]
+    fn a_distant_source_is_asked_for_several_chunks_at_once() {
+        let mut t = Transfer::new(chunks(100), [n(1)]);
+        for _ in 0..5 {
+            for (node, chunk) in due(&mut t) {
+                t.handle(node, chunk, Outcome::Came { after: Duration::from_millis(1200) });
+            }
+        }
+        assert_eq!(due(&mut t).len(), PER_SOURCE_MAX);
     }
 
     #[test]

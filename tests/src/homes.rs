@@ -69,6 +69,38 @@ impl Network {
         Ok(())
     }
 
+    /// The address at which others see place `i`, unless it was [moved](Self::move_home).
+    #[must_use]
+    pub fn outside(&self, i: usize) -> Ipv4Addr {
+        match self.spaces[i].address.octets() {
+            [192, 168, home, _] => public_address(100 + home),
+            public => public.into(),
+        }
+    }
+
+    /// Has the router of the home at place `i` forward a TCP port.
+    ///
+    /// # Errors
+    /// When `nft` refuses.
+    pub fn forward(&self, i: usize, outside: u16, inside: u16) -> anyhow::Result<()> {
+        let rules = format!(
+            "table ip home {{\nchain forwarded {{ type nat hook prerouting priority -100;\n\
+             iifname wan tcp dport {outside} dnat to {}:{inside}\n}}\n}}\n",
+            self.spaces[i].address
+        );
+        run("ip", &["netns", "exec", &self.name_of(&format!("router{}", i + 1)), "nft", "-f", "-"], &rules)
+    }
+
+    /// Gives the home at place `i` another public address. Its router forgets the connections of the former one.
+    ///
+    /// # Errors
+    /// When `ip` refuses.
+    pub fn move_home(&self, i: usize, address: Ipv4Addr) -> anyhow::Result<()> {
+        let router = self.name_of(&format!("router{}", i + 1));
+        run("ip", &["-n", &router, "addr", "flush", "dev", "wan"], "")?;
+        set_address(&router, "wan", address)
+    }
+
     /// Why this machine has no [`Router::GivesPorts`]; `None` if it has.
     #[must_use]
     pub fn why_no_ports() -> Option<String> {

@@ -30,6 +30,7 @@ mod port_giver;
 mod proxy;
 pub mod released;
 mod seed;
+mod uplink;
 mod wait;
 pub mod weights;
 
@@ -43,6 +44,7 @@ pub use node::{CliOutput, Role, TestNode, starling, starling_in};
 pub use port_giver::PortProtocol;
 pub use seed::Seed;
 pub use starling_fixtures::repository;
+pub use uplink::Shape;
 pub use wait::{patience, until};
 
 /// The name of the model that the binary carries.

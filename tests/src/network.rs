@@ -5,14 +5,18 @@
 //! next one. Needs root, `ip`, `tc` and `nft`: [`Network::why_not`] names a missing one.
 
 use crate::port_giver::PortGiver;
+use crate::uplink::Uplink;
 use anyhow::{Context, bail, ensure};
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::File;
 use std::io::Write as _;
 use std::net::Ipv4Addr;
-use std::os::fd::RawFd;
+use std::os::fd::{AsRawFd, RawFd};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
+use std::sync::Arc;
 
 /// Prefix of every namespace's name, before the process's id.
 const PREFIX: &str = "starling-test-";
@@ -43,6 +47,24 @@ impl Space {
         command
     }
 
+    /// Runs `work` on a thread in the namespace. Sockets stay in the namespace in which they were made.
+    ///
+    /// # Errors
+    /// When the namespace cannot be entered.
+    pub fn within<T: Send>(&self, work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
+        within(&self.name, work)
+    }
+
+    /// Makes TCP use this congestion control towards other places, whatever a program asks for.
+    ///
+    /// # Errors
+    /// When the kernel lacks it.
+    pub fn lock_congestion_control(&self, name: &str) -> anyhow::Result<()> {
+        let [a, b, c, _] = self.address.octets();
+        let network = format!("{a}.{b}.{c}.0/24");
+        self.run("ip", &["route", "replace", &network, "dev", DEVICE, "congctl", "lock", name], "")
+    }
+
     /// The namespace, to be entered by [`enter`].
     pub(crate) fn open(&self) -> anyhow::Result<File> {
         let path = Path::new("/run/netns").join(&self.name);
@@ -64,6 +86,14 @@ pub(crate) fn enter(space: RawFd) -> std::io::Result<()> {
     }
 }
 
+/// Runs `work` on a thread in the namespace `name`.
+pub(crate) fn within<T: Send>(name: &str, work: impl FnOnce() -> T + Send) -> anyhow::Result<T> {
+    let namespace = File::open(Path::new("/run/netns").join(name))?;
+    let entered = || enter(namespace.as_raw_fd()).map(|()| work());
+    let done = std::thread::scope(|scope| scope.spawn(entered).join());
+    Ok(done.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?)
+}
+
 /// Places for several nodes on one network. Node `i` is the one of [`crate::TestMesh`].
 #[derive(Debug)]
 pub struct Network {
@@ -72,6 +102,8 @@ pub struct Network {
     /// The namespaces of routers.
     pub(crate) routers: Vec<String>,
     pub(crate) port_givers: Vec<PortGiver>,
+    /// The shaped uplinks, by place.
+    pub(crate) uplinks: Mutex<BTreeMap<usize, Arc<Mutex<Uplink>>>>,
 }
 
 impl Network {
@@ -85,6 +117,7 @@ impl Network {
         let tried = Self::new(2).and_then(|net| {
             net.lose(0, 1)?;
             net.throttle(0, Some("1mbit"))?;
+            net.shape(1, crate::Shape::default())?;
             net.separate(&[&[0], &[1]])
         });
         tried.err().map(|e| format!("{e:#}"))
@@ -110,7 +143,8 @@ impl Network {
         static NUMBER: std::sync::atomic::AtomicUsize = std::sync::atomic::AtomicUsize::new(0);
         let number = NUMBER.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
         let bridge = format!("{PREFIX}{}-{number}-lan", std::process::id());
-        let net = Self { bridge, spaces: Vec::new(), routers: Vec::new(), port_givers: Vec::new() };
+        let (spaces, routers, port_givers) = Default::default();
+        let net = Self { bridge, spaces, routers, port_givers, uplinks: Mutex::default() };
         run("ip", &["netns", "add", &net.bridge], "")?;
         run("ip", &["-n", &net.bridge, "link", "add", "br0", "type", "bridge"], "")?;
         run("ip", &["-n", &net.bridge, "link", "set", "br0", "up"], "")?;
@@ -147,6 +181,29 @@ impl Network {
     #[must_use]
     pub fn space(&self, i: usize) -> &Space {
         &self.spaces[i]
+    }
+
+    /// Gives node `n` the place `order[n]`. Uplinks and routers keep their former numbers.
+    #[must_use]
+    pub fn in_order(mut self, order: &[usize]) -> Self {
+        self.spaces = order.iter().map(|place| self.spaces[*place].clone()).collect();
+        self
+    }
+
+    /// Has the node of place `i` choose by itself where it listens, as at home.
+    #[must_use]
+    pub fn unlisted(mut self, i: usize) -> Self {
+        self.spaces[i].is_listed = false;
+        self
+    }
+
+    /// Replaces the packet filter of node `i`: the packets that it sends to other places are dropped if they match
+    /// this expression of `nft`.
+    ///
+    /// # Errors
+    /// When `nft` refuses.
+    pub fn block(&self, i: usize, expression: &str) -> anyhow::Result<()> {
+        self.filter(i, "", &format!("oifname {DEVICE} {expression} drop\n"))
     }
 
     /// Replaces the packet filter of node `i`: packets from the nodes `from` and to the nodes `to` are dropped.

@@ -294,6 +294,8 @@ impl TestNode {
             command.args(["--listen", &format!("/ip4/{ip}/tcp/{PORT_IN_SPACE}")]);
         }
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(log);
+        // A test's nodes must not dial through the machine's proxy.
+        command.env("no_proxy", "*");
         command.envs(self.environment.iter().cloned());
         if self.plays_next {
             command.env("STARLING_TEST_RELEASE", "next");

@@ -10,10 +10,18 @@ use std::path::{Path, PathBuf};
 /// # Errors
 /// When the directory cannot be written.
 pub fn write_model(directory: &Path) -> anyhow::Result<()> {
+    write_model_with(1536, directory)
+}
+
+/// As [`write_model`], with this width of the feed-forward layers. Each 1,000 of it take 25 MB.
+///
+/// # Errors
+/// When the directory cannot be written.
+pub fn write_model_with(intermediate_size: usize, directory: &Path) -> anyhow::Result<()> {
     let mut model = Checkpoint::load(&repository().join("node/embedded"), &Device::Cpu)?;
     model.config.hidden_size = 512;
     model.config.head_dim = 128;
-    model.config.intermediate_size = 1536;
+    model.config.intermediate_size = intermediate_size;
     model.weights = Weights::random(&model.config, &Device::Cpu, 1)?;
     Ok(model.save(directory, SaveDtype::F32)?)
 }

@@ -16,6 +16,7 @@ mod homes;
 mod hot_swap;
 mod https;
 mod int4;
+mod internet;
 mod judges;
 mod kill_anything;
 mod large_tasks;

@@ -169,6 +169,7 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         (&post, "/agents", vec![], json!({ "change": "unpin" })),
         (&post, "/tasks/chunks", vec![], json!({})),
         (&post, "/bundles", vec![], json!({})),
+        (&post, "/connect", vec![], json!({ "addresses": ["/ip4/127.0.0.1/tcp/1"] })),
         (&get, "/store", vec![], json!({})),
         (&get, "/rollouts", vec![("job", job.as_str()), ("limit", "5")], json!({})),
         (&get, "/rollouts/{id}", vec![("id", rollout.as_str())], json!({})),

@@ -21,6 +21,7 @@ const STARTS_WITHIN: Duration = Duration::from_secs(60);
 const LOCK: &str = "node.lock";
 /// The file of [`DataDir::by_hand`].
 const PAUSE: &str = "pause.json";
+const DIALLED: &str = "connect.json";
 
 /// The folder's layout.
 #[derive(Debug, Clone)]
@@ -234,6 +235,24 @@ impl DataDir {
     /// When it cannot be written.
     pub fn write_listened(&self, addresses: &[String]) -> anyhow::Result<()> {
         self.write_json("listen.json", &addresses)
+    }
+
+    /// The multiaddrs of `starling node connect`, each with its node's id at the end.
+    ///
+    /// # Errors
+    /// When the file is damaged.
+    pub fn dialled(&self) -> anyhow::Result<Vec<String>> {
+        let path = self.0.join(DIALLED);
+        let Ok(text) = std::fs::read_to_string(&path) else { return Ok(Vec::new()) };
+        serde_json::from_str(&text).with_context(|| format!("{}: expected a list of multiaddrs", path.display()))
+    }
+
+    /// Replaces [`Self::dialled`].
+    ///
+    /// # Errors
+    /// When it cannot be written.
+    pub fn write_dialled(&self, addresses: &[String]) -> anyhow::Result<()> {
+        self.write_json(DIALLED, &addresses)
     }
 
     /// What the operator said last about pauses, if it still counts.

@@ -12,7 +12,7 @@ use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersReq
 use crate::types::models::{
     CheckpointQuery, ExportRequest, Exported, ModelChange, ModelChanged, ModelDetails, ModelList, ModelQuery, Reopened,
 };
-use crate::types::nodes::{NodeList, PauseRequest, PauseStatus};
+use crate::types::nodes::{ConnectRequest, Connection, NodeList, PauseRequest, PauseStatus};
 use crate::types::preview::{Preview, PreviewRequest};
 use crate::types::rollouts::{RolloutDetails, RolloutList, RolloutPrefix, RolloutsQuery};
 use crate::types::status::Status;
@@ -190,6 +190,8 @@ routes! {
     STORE_BUNDLE: POST "/bundles", Route<Archive, Manifest>;
     /// The contents of the node's store, counted.
     STORE: GET "/store", Route<(), StoreStat>;
+    /// Makes the node dial a member, now and after every restart.
+    CONNECT: POST "/connect", Route<Body<ConnectRequest>, Connection>;
     /// The progress of the node's drain.
     DRAIN_STATUS: GET "/drain", Route<(), DrainReport>;
     /// Starts handing the node's replicas to other nodes.

@@ -136,7 +136,9 @@ impl NodeCore {
     /// # Errors
     /// The reason why none gives it now.
     pub async fn status_at_group(&self, model: &ModelName) -> Result<ModelStatus, StatusError> {
-        match timeout(LEADER_WAIT, self.ask_leader(model, Ask::Status)).await {
+        let leader = self.models().get(model).and_then(|announced| announced.leader);
+        let allowance = leader.map(|(leader, _)| self.blobs().allowance(leader)).unwrap_or_default();
+        match timeout(LEADER_WAIT + allowance, self.ask_leader(model, Ask::Status)).await {
             Ok(Ok(LeaderReply::Status(message))) => Ok(*message),
             Ok(Ok(_)) => Err(StatusError::UnexpectedReply(model.clone())),
             Ok(Err(e)) => Err(e.into()),

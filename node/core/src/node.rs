@@ -628,6 +628,7 @@ impl NodeCore {
             record.models = if draining { Vec::new() } else { hosted };
             record.shorten_reasons();
             record.addresses = self.services.transport.addresses();
+            record.public_addresses = self.services.transport.public_addresses();
             record.store = self.services.groups.store_id();
             record.credential = self.shown_invitation();
             record.revision = wire::revision();

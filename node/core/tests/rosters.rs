@@ -170,3 +170,15 @@ async fn strangers_together_get_half_of_the_room_for_records() {
     assert!((30 << 20..=33 << 20).contains(&taken), "{taken}");
     assert!(world.as_node(id(1), async { takes(9000, false).is_none() && takes(9001, true).is_some() }).await);
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_server_that_creates_a_model_before_it_reaches_its_inviter_is_admitted() {
+    let mut world = World::new();
+    world.start_as(id(1), Role::Client, ticket(1, 0, 1)).await;
+    world.network.isolate(id(1));
+    world.start_as(id(2), Role::Server, ticket(2, 70, 1)).await;
+    create(&world, 2, &model()).await;
+    world.network.heal_all();
+    let is_admitted = |w: &World| w.core(id(1)).authorization().has(id(2)) && w.core(id(1)).models().get(&model()).is_some();
+    world.until("the inviter knows the server's model", 30 * SECOND, is_admitted).await;
+}

@@ -11,6 +11,7 @@ use crate::serving::model_loading::Arrivals;
 use crate::waits::Waits;
 use parking_lot::Mutex;
 use starling_agents::Runner;
+use starling_api::data_dir::DataDir;
 use starling_api::types::status::{JobProgress, Loading};
 use starling_core::NodeCore;
 use starling_gateway::Gateway;
@@ -42,6 +43,7 @@ pub struct Node {
     pub network: Hash,
     /// Models of `--model` that are still on their way to the mesh.
     pub arrivals: Arrivals,
+    pub(crate) data: DataDir,
     pub(crate) job_progress: Arc<ProgressCache>,
     /// The progress of each set that is being tokenized.
     pub tokenizing: Arc<Mutex<BTreeMap<Hash, Loading>>>,
@@ -56,7 +58,7 @@ pub struct Node {
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier, job_progress
+    progress, notifier, job_progress, data
 );
 
 impl std::fmt::Debug for Node {

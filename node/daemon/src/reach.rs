@@ -1,15 +1,22 @@
 //! How this node and others reach each other, in words: for tickets, the status and the list of nodes.
 
+use crate::node::Node;
+use libp2p::Multiaddr;
 use starling_api::types::nodes::{Connection, ConnectionKind, Reach};
 use starling_api::types::status::{RelayStatus, RelayedMember};
-use starling_mesh::{ConnectionReport, Mesh};
+use starling_mesh::{ConnectionReport, Mesh, is_relayed};
 use starling_protocol::NodeId;
+use starling_protocol::wire::Unreached;
+use starling_transport::Transport;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// What helps a node that nobody outside reaches.
 pub const WHAT_HELPS: &str = "forward a port on the router and start the node with --external HOST:PORT, switch on UPnP \
-                          on the router, or bring one node with a public address into the mesh, which then relays for \
-                          the others";
+    on the router, or put an HTTPS tunnel in front of the node. Or join a machine with a public address, which then \
+    relays for the others, and run here the `starling node connect` command that it prints";
+/// How often a node that reaches nobody checks whether it knows why.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// From where this node is reachable.
 pub(crate) fn of(mesh: &Mesh) -> Reach {
@@ -43,11 +50,50 @@ pub(crate) fn lack(mesh: &Mesh) -> Option<String> {
     mesh.lacks_relay().then(|| format!("{NO_RELAY}: {WHAT_HELPS}"))
 }
 
+/// What to do if the only addresses that this node knows of its mesh are private, and `unreached`. `own` are this node's
+/// addresses.
+#[must_use]
+pub fn advice_for_private(unreached: &[Unreached], own: &[String]) -> Option<String> {
+    let is_outside = |address: &Multiaddr| starling_mesh::Reach::of(address) == starling_mesh::Reach::Outside;
+    let tried: Vec<Multiaddr> = unreached.iter().filter_map(|failure| failure.address.parse().ok()).collect();
+    let is_in_a_network = |address| starling_mesh::Reach::of(address) == starling_mesh::Reach::Network;
+    if tried.iter().any(is_outside) || !tried.iter().any(is_in_a_network) {
+        return None;
+    }
+    let is_public = |text: &&String| text.parse().is_ok_and(|it| is_outside(&it) && !is_relayed(&it));
+    let public: Vec<&str> = own.iter().filter(is_public).filter(|text| !text.starts_with("/ip6/")).map(String::as_str).collect();
+    let remedy = if public.is_empty() {
+        "From another network, one of the two machines needs a public address, a forwarded port or an HTTPS tunnel: \
+         start that node with --external"
+            .to_owned()
+    } else {
+        format!("To let that node dial this one, run there: starling node connect {}", public.join(" "))
+    };
+    Some(format!("the ticket has only private addresses, which work within its issuer's network. {remedy}"))
+}
+
+/// [`advice_for_private`] for a running node that reaches no other.
+#[must_use]
+pub fn why_stranded(node: &Node) -> Option<String> {
+    node.core.is_cut_off().then(|| advice_for_private(&node.core.missed(), &node.mesh.addresses()))?
+}
+
+/// Puts [`why_stranded`] into the log, which `starling join` shows, until the node has met another.
+pub(crate) async fn log_if_stranded(node: Node) {
+    while node.core.membership().live_count() <= 1 {
+        if let Some(why) = why_stranded(&node) {
+            return tracing::warn!("{why}");
+        }
+        tokio::time::sleep(LOOK_EVERY).await;
+    }
+}
+
 /// What this node relays for others.
 pub(crate) fn relayed(mesh: &Mesh) -> Option<RelayStatus> {
     let report = mesh.relayed()?;
     let members = report.members.into_iter().map(|(node, bytes)| RelayedMember { node, bytes }).collect();
-    Some(RelayStatus { members, connections: report.circuits, bytes_per_s_max: report.bytes_per_s_max })
+    let (bytes_per_s_max, is_at_limit) = (report.bytes_per_s_max, report.is_at_limit);
+    Some(RelayStatus { members, connections: report.circuits, bytes_per_s_max, is_at_limit })
 }
 
 /// The connection to each peer.
@@ -65,7 +111,8 @@ fn connection(line: &ConnectionReport) -> Connection {
         (_, false) => "it reaches this node's address".into(),
     };
     let kind = if line.is_relayed { ConnectionKind::Relayed } else { ConnectionKind::Direct };
-    Connection { peer: line.peer, kind, relay: line.relay, address: line.address.clone(), why }
+    let round_trip_ms = u64::try_from(line.round_trip.as_millis()).unwrap_or(u64::MAX);
+    Connection { peer: line.peer, kind, relay: line.relay, address: line.address.clone(), why, round_trip_ms }
 }
 
 #[cfg(test)]
@@ -83,6 +130,7 @@ mod tests {
             is_dialled: true,
             crosses_nat: false,
             punched: None,
+            round_trip: Duration::ZERO,
         };
         let relayed = ConnectionReport { is_relayed: true, relay: Some(relay), ..direct.clone() };
         let failed = ConnectionReport { punched: Some(Err("timeout".into())), ..relayed.clone() };
@@ -105,7 +153,7 @@ mod tests {
         assert_eq!(warning_of_ticket(Reach::Outside), None);
         assert!(warning_of_ticket(Reach::Machine).unwrap().contains("--listen /ip4/0.0.0.0/tcp/4001"));
         let private = warning_of_ticket(Reach::Network).unwrap();
-        for help in ["--external HOST:PORT", "UPnP", "relays"] {
+        for help in ["--external HOST:PORT", "UPnP", "tunnel", "`starling node connect`"] {
             assert!(private.contains(help), "{private}");
         }
     }

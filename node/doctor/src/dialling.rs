@@ -4,7 +4,7 @@ use libp2p::Multiaddr;
 use starling_bootstrap::ticket::Ticket;
 use starling_bootstrap::{Identity, PeerSource};
 use starling_daemon::lifecycle::clocks::Clocks;
-use starling_mesh::{Mesh, MeshConfig};
+use starling_mesh::{Mesh, MeshConfig, Proxies};
 use starling_protocol::wire::Unreached;
 use starling_protocol::{Hash, NodeId};
 use starling_transport::Transport;
@@ -38,22 +38,25 @@ pub(super) async fn dial(
     // Others would remember an address, and miss the node that was there.
     config.listen = Vec::new();
     config.bootstrap.clone_from(&peers);
+    config.proxies = Proxies::of_this_machine();
     // A silent address must be told from a busy machine before the time is over.
     config.limits.dial = limit.mul_f32(0.7);
     let mesh = Mesh::start(config).await.map_err(|e| e.to_string())?;
     let end = Instant::now() + limit;
     let outcome = loop {
         let (connected, reports) = (mesh.connected(), mesh.reachability());
-        let of = |(peer, _): &(NodeId, Vec<Multiaddr>)| Dialled {
-            peer: *peer,
-            is_reached: connected.contains(peer),
-            failures: reports.iter().filter(|r| r.peer == *peer).cloned().collect(),
+        let is_over = Instant::now() >= end;
+        let of = |(peer, _): &(NodeId, Vec<Multiaddr>)| {
+            let failures: Vec<Unreached> = reports.iter().filter(|r| r.peer == *peer).cloned().collect();
+            // A distant peer has had no time to name its mesh.
+            let is_reached = connected.contains(peer) || is_over && failures.is_empty() && mesh.has_answered(*peer);
+            Dialled { peer: *peer, is_reached, failures }
         };
         let outcome: Vec<Dialled> = peers.iter().map(of).collect();
         let is_settled = |(dialled, (_, addresses)): (&Dialled, &(NodeId, Vec<Multiaddr>))| {
             dialled.is_reached || dialled.failures.len() >= addresses.len()
         };
-        if outcome.iter().zip(&peers).all(is_settled) || Instant::now() >= end {
+        if outcome.iter().zip(&peers).all(is_settled) || is_over {
             break outcome;
         }
         sleep(BEAT).await;
@@ -64,7 +67,7 @@ pub(super) async fn dial(
 
 /// This machine's clock and that of the node that gave `ticket`, if that responds within `limit`.
 pub(super) async fn clocks(ticket: &Ticket, limit: Duration) -> Clocks {
-    let config = MeshConfig::new(Identity::generate(), ticket.network);
+    let config = MeshConfig { proxies: Proxies::of_this_machine(), ..MeshConfig::new(Identity::generate(), ticket.network) };
     let Ok(mesh) = Mesh::start(MeshConfig { listen: Vec::new(), bootstrap: ticket.peers(), ..config }).await else {
         return Clocks::local(starling_api::wall_clock());
     };

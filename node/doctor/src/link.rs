@@ -3,12 +3,14 @@
 use super::target::Target;
 use futures::future::join_all;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
+use starling_core::consensus::GroupConfig;
 use starling_daemon::node::Node;
 use starling_protocol::codec::encode;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Content, FileList, Manifest};
 use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::{BlobCall, BlobReply, Service};
 use starling_protocol::{Hash, ModelName, NodeId};
+use starling_transport::CallError;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
@@ -41,7 +43,8 @@ struct Facts {
     unreachable: Vec<String>,
     /// `--upload`, in bytes a second.
     upload: Option<u64>,
-    heartbeat: Duration,
+    /// The longest round trip that `--election-timeout` allows.
+    round_trip_max: Duration,
 }
 
 pub(super) async fn look(target: &Target) -> Vec<Outcome> {
@@ -67,8 +70,9 @@ pub(super) async fn look(target: &Target) -> Vec<Outcome> {
     let unreachable = peers.iter().zip(&measured).filter(|(_, speed)| speed.is_none());
     let unreachable = unreachable.map(|(peer, _)| peer.short()).collect();
     let lines = measured.into_iter().flatten().collect();
-    let (upload, heartbeat) = (target.settings.upload, target.settings.heartbeat);
-    judge(&Facts { model, step_bytes: step(&status), lines, unreachable, upload, heartbeat })
+    let settings = &target.settings;
+    let round_trip_max = GroupConfig::with_times(settings.heartbeat, settings.election_timeout).round_trip_max();
+    judge(&Facts { model, step_bytes: step(&status), lines, unreachable, upload: settings.upload, round_trip_max })
 }
 
 /// Bytes of the newest step: what it changed, if that was published, else all weights.
@@ -133,7 +137,9 @@ async fn bandwidth(node: &Node, peer: NodeId, manifests: &[&Manifest], delay: Du
     let download = |chunk| async move { BlobReply::chunk_in(&get(chunk).await.ok()?).map(<[u8]>::to_vec) };
     let chunk = full_chunk(manifests, download).await?;
     let begun = Instant::now();
-    let answer = get(chunk).await;
+    // The call's own limit grows with the distance, beyond what the doctor has.
+    let late = CallError::Timeout { peer, after: CHUNK_LIMIT };
+    let answer = timeout_at(begun + CHUNK_LIMIT, get(chunk)).await.unwrap_or(Err(late));
     let took = begun.elapsed().saturating_sub(delay).as_secs_f64().max(1e-4);
     match answer {
         Ok(answer) => Some(BlobReply::chunk_in(&answer)?.len() as f64 / took),
@@ -145,7 +151,7 @@ async fn bandwidth(node: &Node, peer: NodeId, manifests: &[&Manifest], delay: Du
 
 fn judge(facts: &Facts) -> Vec<Outcome> {
     let mut outcomes = Vec::new();
-    let Facts { model, step_bytes, heartbeat, .. } = facts;
+    let Facts { model, step_bytes, round_trip_max, .. } = facts;
     let slowest = facts.lines.iter().filter_map(|line| Some((line.rate?, format!("to {}", line.peer))));
     let limited = facts.upload.map(|rate| (rate as f64, "that --upload leaves".to_owned()));
     if let Some((rate, which)) = slowest.chain(limited).min_by(|a, b| a.0.total_cmp(&b.0)) {
@@ -158,17 +164,12 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
             Outcome::Fault(Finding::new(Fault::LinkSlow, what, "all servers wait for them after each step", remedy))
         }));
     }
-    // See `--heartbeat`.
-    let most = *heartbeat * 3 / 4;
     for line in &facts.lines {
         let message = format!("{} responds after {} ms", line.peer, line.delay.as_millis());
-        outcomes.push(match line.delay > most {
+        outcomes.push(match line.delay > *round_trip_max {
             true => {
-                let effect = format!(
-                    "heartbeats every {heartbeat:?} need less than {most:?}, so the model's leader changes \
-                     unnecessarily"
-                );
-                let remedy = "Give all nodes a longer --heartbeat and --election-timeout.";
+                let effect = format!("a leader needs replies within {round_trip_max:?}, so one of the two cannot vote");
+                let remedy = "Give all nodes a longer --election-timeout.";
                 Outcome::Fault(Finding::new(Fault::LinkLate, message, effect, remedy))
             }
             false => Outcome::Fine(message),
@@ -205,7 +206,7 @@ mod tests {
             lines: vec![LinkSpeed { peer: "ab12".into(), delay: Duration::from_millis(delay_ms), rate: Some(rate) }],
             unreachable: Vec::new(),
             upload: None,
-            heartbeat: Duration::from_millis(250),
+            round_trip_max: Duration::from_millis(1500),
         }
     }
 
@@ -267,8 +268,9 @@ mod tests {
     }
 
     #[test]
-    fn a_late_answer_is_measured_by_the_heartbeat() {
-        assert_eq!(ids(&judge(&facts(12e6, 188))), ["link-late"]);
-        assert_eq!(ids(&judge(&Facts { heartbeat: Duration::from_secs(1), ..facts(12e6, 188) })), [""; 0]);
+    fn a_late_answer_is_measured_by_the_election_timeout() {
+        assert_eq!(ids(&judge(&facts(12e6, 1501))), ["link-late"]);
+        assert_eq!(ids(&judge(&facts(12e6, 1000))), [""; 0]);
+        assert_eq!(ids(&judge(&Facts { round_trip_max: Duration::from_secs(3), ..facts(12e6, 1501) })), [""; 0]);
     }
 }

@@ -3,7 +3,7 @@
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_daemon::reach;
-use starling_mesh::{ConnectionReport, Reach};
+use starling_mesh::{ConnectionReport, ExternalFault, Reach};
 use starling_protocol::words::count;
 use starling_transport::Transport;
 
@@ -15,6 +15,7 @@ struct Facts {
     /// Whether nobody outside reaches the node, and no member relays for it.
     lacks_relay: bool,
     has_relay: bool,
+    external_fault: Option<ExternalFault>,
     lines: Vec<ConnectionReport>,
 }
 
@@ -24,6 +25,7 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
         reach: node.mesh.reach(),
         lacks_relay: node.mesh.lacks_relay(),
         has_relay: node.mesh.addresses().iter().any(|address| address.contains("/p2p-circuit")),
+        external_fault: node.mesh.external_fault(),
         lines: node.mesh.lines(),
     })
 }
@@ -33,6 +35,18 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         let (what, remedy) = (reach::NO_RELAY, format!("To fix it, {}.", reach::WHAT_HELPS));
         let effect = "only nodes in the same network, and those that this one dials, are connected to it";
         return vec![Outcome::Fault(Finding::new(Fault::Hidden, what, effect, remedy))];
+    }
+    if let Some(fault) = &facts.external_fault {
+        let remedy = match fault {
+            ExternalFault::SeenElsewhere { .. } => {
+                "If the machine's address has changed, give --external a DNS name that follows it."
+            }
+            ExternalFault::OnlyRelayed { .. } => {
+                "Check the forwarded port. If it has another number on this machine, name that one with --listen."
+            }
+        };
+        let effect = "others depend on a relay to reach this node, which is slow for weights";
+        return vec![Outcome::Fault(Finding::new(Fault::Hidden, fault.to_string(), effect, remedy))];
     }
     // That hole punching worked proves nothing: with a public peer it works from behind any router.
     let is_open = facts.lines.iter().any(|line| line.crosses_nat);
@@ -61,7 +75,7 @@ mod tests {
     use starling_protocol::NodeId;
 
     fn facts() -> Facts {
-        Facts { reach: Reach::Outside, lacks_relay: false, has_relay: false, lines: Vec::new() }
+        Facts { reach: Reach::Outside, lacks_relay: false, has_relay: false, external_fault: None, lines: Vec::new() }
     }
 
     #[test]
@@ -82,6 +96,7 @@ mod tests {
             relay: None,
             is_dialled: true,
             crosses_nat: false,
+            round_trip: std::time::Duration::ZERO,
             punched: punched.map(|outcome| outcome.map_err(str::to_owned)),
         };
         let of = |lines| ids(&judge(&Facts { lines, has_relay: true, ..facts() }));

@@ -8,6 +8,7 @@ use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_bootstrap::PeerSource;
 use starling_bootstrap::ticket::{Ticket, parse_address};
 use starling_daemon::node::Node;
+use starling_daemon::reach::{advice_for_private, why_stranded};
 use starling_protocol::wire::{DialFailure, Unreached};
 use starling_protocol::words::count;
 use starling_protocol::{Hash, NodeId};
@@ -17,10 +18,15 @@ use std::time::Duration;
 /// Nodes that are dialled: any leads to the mesh.
 const PEERS_MAX: usize = 8;
 const DIAL_LIMIT: Duration = Duration::from_millis(2500);
+const NONE_RESPONDS: &str = "no known node of the mesh responds";
 
 pub(super) async fn look(target: &Target) -> Vec<Outcome> {
     if let Some(node) = &target.node {
-        return judge_missed(&missed(node), node.core.membership().live_count());
+        let effect = "this node waits alone";
+        return match why_stranded(node) {
+            Some(why) => vec![Outcome::Fault(Finding::new(Fault::Unreachable, NONE_RESPONDS, effect, sentence(&why)))],
+            None => judge_missed(&missed(node), node.core.membership().live_count()),
+        };
     }
     let (mut found, mut known) = (Vec::new(), None);
     match target.data.mesh() {
@@ -81,18 +87,23 @@ fn judge_known(dialled: &[Dialled]) -> Outcome {
     if reached > 0 {
         return Outcome::Fine(format!("known nodes that respond: {reached} of {}", dialled.len()));
     }
-    let failures = dialled.iter().flat_map(|d| &d.failures).map(cause);
-    let mut failures: Vec<String> = failures.collect();
-    failures.dedup();
-    if failures.is_empty() {
-        failures.push("nothing responded".into());
+    let failures: Vec<Unreached> = dialled.iter().flat_map(|d| d.failures.clone()).collect();
+    let mut causes: Vec<String> = failures.iter().map(cause).collect();
+    causes.dedup();
+    if causes.is_empty() {
+        // A silent address would have failed by now.
+        let why = "the dials neither failed nor finished in time, as on a very slow link; `starling join` waits longer";
+        return Outcome::NotMeasured(why.into());
     }
-    Outcome::Fault(Finding::new(
-        Fault::Unreachable,
-        format!("no known node of the mesh responds: {}", failures.join("; ")),
-        "this node would wait alone",
-        remedy(dialled.iter().flat_map(|d| &d.failures)),
-    ))
+    let remedy = advice_for_private(&failures, &[]).map_or_else(|| remedy(failures.iter()).into(), |why| sentence(&why));
+    let what = format!("{NONE_RESPONDS}: {}", causes.join("; "));
+    Outcome::Fault(Finding::new(Fault::Unreachable, what, "this node would wait alone", remedy))
+}
+
+/// `text` with a capital, as a remedy. It may end with a command, so it gets no full stop.
+fn sentence(text: &str) -> String {
+    let mut characters = text.chars();
+    characters.next().into_iter().flat_map(char::to_uppercase).chain(characters).collect()
 }
 
 fn cause(failure: &Unreached) -> String {
@@ -104,12 +115,18 @@ fn remedy<'a>(failures: impl Iterator<Item = &'a Unreached>) -> &'static str {
     let kinds: Vec<DialFailure> = failures.map(|failure| failure.kind).collect();
     if kinds.contains(&DialFailure::OtherMesh) || kinds.contains(&DialFailure::OtherNode) {
         "Another node has this address by now: ask for a new `starling ticket`."
+    } else if kinds.contains(&DialFailure::Certificate) {
+        "Ask the tunnel's operator for a valid certificate, or name the file of its authority in SSL_CERT_FILE."
+    } else if kinds.contains(&DialFailure::Tunnel) {
+        "The tunnel has to pass WebSockets on, without a login page, to a running node's --listen address with /ws."
+    } else if kinds.contains(&DialFailure::Proxy) {
+        "Check the URL in https_proxy. Many proxies connect only to port 443, so a member has to listen there."
     } else if kinds.contains(&DialFailure::Refused) {
         "Start a node there, or ask for a new `starling ticket` if it has moved."
     } else if kinds.contains(&DialFailure::OtherVersion) {
         "Update the older node."
     } else {
-        "Check that the machine is on and that firewalls allow its port."
+        "Check that the machine is on and that firewalls allow its port. If this network has a proxy, set https_proxy."
     }
 }
 

@@ -23,6 +23,7 @@ pub mod programs;
 pub mod remedy;
 pub mod sensors;
 pub mod shutdown;
+pub mod sockets;
 pub mod system;
 pub mod terminal;
 pub mod this_process;

@@ -175,6 +175,15 @@ impl World {
         second.map_or(one, |p| one.max(self.draw_latency(&p)))
     }
 
+    /// The longest round trip without losses and queues. It draws no random number, so asking changes no trace.
+    pub(crate) fn longest_round_trip(&self, a: Slot, b: Slot) -> Duration {
+        let longest = |from, to| {
+            let (first, second) = self.profiles(from, to);
+            *first.latency.end().max(second.as_ref().map_or(&Duration::ZERO, |profile| profile.latency.end()))
+        };
+        longest(a, b) + longest(b, a)
+    }
+
     /// Whether a message arrives twice.
     pub(crate) fn duplicates(&mut self, from: Slot, to: Slot) -> bool {
         let (first, second) = self.profiles(from, to);

@@ -9,6 +9,7 @@ use bytes::Bytes;
 use starling_core::permits::Permits;
 use starling_protocol::NodeId;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, GOSSIP_LEN_BYTES_MAX, Service, Topic};
+use starling_transport::distance::allowance;
 use starling_transport::{CALLS_PER_PEER, CallError, FrameStream, InboundError, SharedTransport, Transport};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout, timeout_at};
@@ -155,6 +156,11 @@ impl Transport for MemoryTransport {
     fn addresses(&self) -> Vec<String> {
         vec![format!("/memory/{}", self.node.short())]
     }
+    fn round_trip(&self, peer: NodeId) -> Duration {
+        let mut world = self.network.0.lock();
+        let slot = world.slot(peer);
+        if world.is_connected(self.slot, slot) { world.longest_round_trip(self.slot, slot) } else { Duration::ZERO }
+    }
     fn connected(&self) -> Vec<NodeId> {
         self.network.0.lock().neighbours(self.slot)
     }
@@ -215,6 +221,7 @@ impl Transport for MemoryTransport {
         }
         let slot = self.peer(peer);
         let process = self.reach(peer, slot, limit).await?;
+        let deadline = deadline + allowance(self.round_trip(peer));
         // The caller's future holds the permit, so code that stops polling its calls stalls here.
         let Ok(_permit) = timeout_at(deadline, self.calls.take((process.run, service.is_control()))).await else {
             return Err(silence);

@@ -3,41 +3,27 @@
 use crate::config::{MeshConfig, Names};
 use crate::error::MeshError;
 use crate::kademlia::Kademlia;
-use crate::reach::is_loopback;
-use crate::security::Tls;
 use crate::shared::Shared;
-use crate::substreams;
-use libp2p::core::transport::dummy::DummyTransport;
+use crate::{substreams, transports};
 use libp2p::gossipsub::{
     self, AllowAllSubscriptionFilter, IdentityTransform, MaxCountSubscriptionFilter, MessageAuthenticity,
     PeerScoreParams, PeerScoreThresholds, TopicScoreParams, ValidationMode,
 };
 use libp2p::swarm::NetworkBehaviour;
 use libp2p::swarm::behaviour::toggle::Toggle;
-use libp2p::{Swarm, SwarmBuilder};
-use libp2p::{allow_block_list, connection_limits, dcutr, dns, identify, mdns, ping, relay};
-use libp2p::{identity::Keypair, noise, quic, tcp, yamux};
+use libp2p::identity::Keypair;
+use libp2p::{Swarm, allow_block_list, connection_limits, dcutr, identify, mdns, ping, relay};
 use starling_protocol::wire::GOSSIP_LEN_BYTES_MAX;
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Streams of one connection: 384 of Starling's own (`Limits::inbound_streams_per_connection`) and the rest for
-/// libp2p's.
-const MUXED_STREAMS_MAX: usize = 512;
-/// Connections that are being made, each way: a handshake is over within `Limits::dial`, so 32 a second at worst.
+/// Connections that are being made, each way. A handshake may last for 16 s, so at worst 8 begin in a second.
 const PENDING_MAX: u32 = 128;
 /// Topics a peer may subscribe to: there are two, and a later version may have more.
 const TOPICS_PER_PEER_MAX: usize = 16;
 /// gossipsub's envelope around a message: key, signature, topic, sequence number.
 const GOSSIP_ENVELOPE_BYTES: usize = 1 << 10;
-
-/// Interval of QUIC's keep-alive on an otherwise silent connection. Five of them fit in the 10 s of silence after which
-/// a connection is given up (libp2p's default, kept): at 20 % loss all five are lost once in 3000 times, and a process
-/// that gets no CPU for some seconds keeps its connections. A killed peer need not wait for the 10 s: membership misses
-/// it after 3 and has its connections closed ([`crate::Mesh::disconnect`]), and one that is back earlier says so when
-/// it connects (`close_former_lives`).
-const KEEP_ALIVE: Duration = Duration::from_secs(2);
 
 pub(crate) type Gossip =
     gossipsub::Behaviour<IdentityTransform, MaxCountSubscriptionFilter<AllowAllSubscriptionFilter>>;
@@ -59,48 +45,20 @@ pub(crate) struct Behaviour {
 
 /// The swarm of a node, not listening yet.
 pub(crate) fn swarm(config: &MeshConfig, shared: &Arc<Shared>) -> Result<Swarm<Behaviour>, MeshError> {
-    let setup = |what, reason: String| MeshError::Setup { what, reason };
-    let mux = || {
-        let mut mux = yamux::Config::default();
-        mux.set_max_num_streams(MUXED_STREAMS_MAX);
-        mux
-    };
-    let builder = SwarmBuilder::with_existing_identity(config.identity.keypair())
-        .with_tokio()
-        // The connection uses the first one that both sides know: noise is for peers without TLS.
-        .with_tcp(tcp::Config::default().nodelay(true), (Tls::new, noise::Config::new), mux)
-        .map_err(|e| setup("TCP", e.to_string()))?
-        .with_quic_config(|quic| quic_config(quic, config));
-    // The two builders have different types, so the common rest is a macro.
-    macro_rules! finish {
-        ($builder:expr) => {
-            $builder
-                .with_relay_client(noise::Config::new, mux)
-                .map_err(|e| setup("the relay client", e.to_string()))?
-                .with_behaviour(|key, relay_client| Behaviour::new(config, shared, key, relay_client))
-                .map_err(|e| setup("the protocols", e.to_string()))?
-                .with_swarm_config(|c| {
-                    // Connections are closed when there is need for room (`room.rs`), and not by the clock.
-                    c.with_idle_connection_timeout(Duration::MAX)
-                        // New streams wait for the peer to confirm their protocol. `Version::V1Lazy` would save that round
-                        // trip, but identify drops the stream of a push once it is sent, and over QUIC the peer can then
-                        // not confirm it and drops the push: nobody would learn of a node's new relays.
-                        // A burst of generations: 128 of `Limits::streams_per_peer`, and calls.
-                        .with_max_negotiating_inbound_streams(256)
-                        .with_smart_dial()
-                })
-                .with_connection_timeout(config.limits.dial)
-                .build()
-        };
-    }
-    // A machine without a resolver (no /etc/resolv.conf) can still dial addresses that are numbers.
-    Ok(match dns::tokio::Transport::system(DummyTransport::<()>::new()) {
-        Ok(_) => finish!(builder.with_dns().map_err(|e| setup("DNS", e.to_string()))?),
-        Err(error) => {
-            tracing::warn!(%error, "no name resolution; /dns addresses cannot be dialled");
-            finish!(builder.with_dns_config(dns::ResolverConfig::default(), dns::ResolverOpts::default()))
-        }
-    })
+    let key = config.identity.keypair();
+    let (transport, relay_client) = transports::build(config, &key)?;
+    let behaviour = Behaviour::new(config, shared, &key, relay_client)
+        .map_err(|e| MeshError::Setup { what: "the protocols", reason: e.to_string() })?;
+    let settings = libp2p::swarm::Config::with_tokio_executor()
+        // Connections are closed when there is need for room (`capacity.rs`), and not by the clock.
+        .with_idle_connection_timeout(Duration::MAX)
+        // New streams wait for the peer to confirm their protocol. `Version::V1Lazy` would save that round trip, but
+        // identify drops the stream of a push once it is sent, and over QUIC the peer can then not confirm it and drops
+        // the push: nobody would learn of a node's new relays.
+        // A burst of generations: 128 of `Limits::streams_per_peer`, and calls.
+        .with_max_negotiating_inbound_streams(256)
+        .with_smart_dial();
+    Ok(Swarm::new(transport, behaviour, key.public().to_peer_id(), settings))
 }
 
 /// The agent text told to peers: program, version, and a number drawn for this run of the process, by which peers know
@@ -108,16 +66,6 @@ pub(crate) fn swarm(config: &MeshConfig, shared: &Arc<Shared>) -> Result<Swarm<B
 fn this_run(agent: &str) -> String {
     // Seeded by the operating system.
     format!("{agent} run/{:016x}", RandomState::new().build_hasher().finish())
-}
-
-fn quic_config(mut quic: quic::Config, config: &MeshConfig) -> quic::Config {
-    quic.handshake_timeout = config.limits.dial;
-    quic.keep_alive_interval = KEEP_ALIVE;
-    quic.max_concurrent_stream_limit = u32::try_from(MUXED_STREAMS_MAX).unwrap_or(u32::MAX);
-    // The loopback device takes packets of 64 KiB. Measured on two busy cores (echoed calls, twice each, taking turns)
-    // with them and with the usual 1452 bytes: 65–94 and 78–110 µs of CPU for a call of 10 kB, 10.7–12.2 and 13.3–13.5
-    // ms for one of 1 MiB. The receive buffer of 212 kB overflows equally often with both (some 500 packets a run).
-    if config.listen.iter().all(is_loopback) { quic.mtu_upper_bound(u16::MAX - 8) } else { quic }
 }
 
 impl Behaviour {
@@ -154,8 +102,9 @@ impl Behaviour {
 /// The number of peers is bounded by `Limits::connections`.
 fn connection_limits() -> connection_limits::ConnectionLimits {
     connection_limits::ConnectionLimits::default()
-        // Simultaneous dials by both sides over both transports, and a relayed connection that is being replaced.
-        .with_max_established_per_peer(Some(6))
+        // Simultaneous dials by both sides over both transports, their bulk connections, and a relayed connection
+        // that is being replaced.
+        .with_max_established_per_peer(Some(8))
         .with_max_pending_incoming(Some(PENDING_MAX))
         .with_max_pending_outgoing(Some(PENDING_MAX))
 }

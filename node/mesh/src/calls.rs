@@ -4,20 +4,21 @@
 //! Calls on one substream follow each other; calls at the same time use several, so none waits for another.
 
 use crate::codec::{Duplex, Inbox, call_header};
-use crate::links::{Hold, Link, Opened};
+use crate::links::{Hold, Lane, Link, Opened};
+use crate::probes;
 use crate::shared::Shared;
 use crate::substreams::Kind;
 use crate::upload::{Message, Upload};
 use crate::window::Window;
 use bytes::Bytes;
-use futures::FutureExt;
 use libp2p::Stream;
 use libp2p::swarm::ConnectionId;
 use starling_protocol::NodeId;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
-use starling_transport::{CallError, InboundError};
+use starling_transport::{CallError, InboundError, distance};
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
@@ -27,15 +28,22 @@ const HEADER_LEN: usize = 5;
 pub(crate) const SERVER_IDLE: Duration = Duration::from_secs(120);
 /// Limit for a whole request to arrive, and for its answer to leave: 4 MiB at 70 KiB/s.
 const REQUEST_LIMIT: Duration = Duration::from_secs(60);
-/// Limit for an answer that waits for its turn on a limited uplink. Its caller's deadline usually ends it long before.
+/// Limit for an answer that waits for its turn on a paced uplink. Its caller's deadline usually ends it long before.
 const QUEUED_ANSWER_LIMIT: Duration = Duration::from_secs(600);
 /// Longest reason of a refusal.
 const REASON_LEN_BYTES_MAX: usize = 4 << 10;
 /// Points for one malformed request; see `score.rs`.
 const MALFORMED_POINTS: f64 = 5.0;
 
-/// In the place of a service: an empty call that the mesh answers itself, see `window.rs`.
-const PROBE: u8 = u8::MAX;
+/// Empty calls that the mesh answers itself. Their number stands in the place of a service.
+#[derive(Clone, Copy, Debug)]
+#[repr(u8)]
+pub(crate) enum Signal {
+    /// Says that its connection is for bulk data. Release 0.5.0 answers that it does not know this call.
+    Bulk = 254,
+    /// Measures the round trip.
+    Probe = 255,
+}
 
 /// First byte of an answer.
 const OK: u8 = 0;
@@ -53,16 +61,49 @@ pub(crate) struct CallStream {
 }
 
 impl CallStream {
+    /// An idle stream of the lane, or a new one.
+    async fn get(shared: &Arc<Shared>, link: &Arc<Link>, lane: Lane) -> Result<Self, CallError> {
+        let idle = link.take_idle(lane, Instant::now());
+        open_spare(shared, link);
+        match idle {
+            Some(stream) => Ok(stream),
+            None => shared.open(link, Kind::Call, lane).await.map(Self::new),
+        }
+    }
+
+    fn new(Opened { connection, stream, line }: Opened) -> Self {
+        Self { connection, io: Arc::new(Duplex::new(stream, &line)), inbox: Inbox::default(), _line: line }
+    }
+
+    /// Sends a request, and returns the status and body of its answer. The stream then goes back to the pool.
+    async fn ask(
+        mut self,
+        shared: &Arc<Shared>,
+        link: &Arc<Link>,
+        message: Message,
+        kind: u8,
+        body: &[u8],
+    ) -> Result<(u8, Bytes), CallError> {
+        let window = probes::window(shared, link, message);
+        let answered = self.exchange(&shared.upload, window.as_ref(), message, kind, body).await;
+        let (status, answer) = answered.map_err(|e| CallError::Failed { peer: link.node, reason: e.to_string() })?;
+        // A peer that cannot read a request ends the stream behind the refusal. A stream with unread bytes belongs to a
+        // peer that sends more than was asked for. Neither is kept for the next call.
+        if status != MALFORMED && self.inbox.is_empty() {
+            link.put_idle(Instant::now(), self);
+        }
+        Ok((status, answer))
+    }
+
     async fn exchange(
         &mut self,
         upload: &Upload,
-        link: &Link,
+        window: Option<&Arc<Window>>,
         message: Message,
         kind: u8,
         body: &[u8],
     ) -> io::Result<(u8, Bytes)> {
-        let window = link.window(self.connection, message);
-        self.io.write_in_turn(upload, window.as_deref(), message, &call_header(body.len(), kind), body).await?;
+        self.io.write_in_turn(upload, window, message, &call_header(body.len(), kind), body).await?;
         if !self.inbox.fill(&self.io, HEADER_LEN).await? {
             return Err(io::Error::new(io::ErrorKind::UnexpectedEof, "the peer ended the stream without a response"));
         }
@@ -84,44 +125,48 @@ impl Drop for CallStream {
 
 /// One call over a connection. Dropping this ends the substream; the peer may still act on the request, except for
 /// scores.
-pub(crate) async fn call(shared: &Shared, link: &Link, service: Service, body: &[u8]) -> Result<Bytes, CallError> {
+pub(crate) async fn call(
+    shared: &Arc<Shared>,
+    link: &Arc<Link>,
+    service: Service,
+    body: &[u8],
+) -> Result<Bytes, CallError> {
     // The semaphore is never closed, so this cannot fail.
     let _permit = link.calls(service).acquire().await;
-    let (status, answer) = ask(shared, link, Message::new(service, body.len(), false), service as u8, body).await?;
+    let stream = CallStream::get(shared, link, Lane::of(service)).await?;
+    let (status, answer) = stream.ask(shared, link, Message::new(service, body.len(), false), service as u8, body).await?;
     outcome(link.node, status, answer)
 }
 
-/// The window of a new relayed connection to `peer`. Once there is a direct one the probes take that, and hold up nothing.
-pub(crate) fn window(shared: &Arc<Shared>, peer: NodeId) -> Arc<Window> {
-    let shared = Arc::downgrade(shared);
-    Arc::new(Window::new(Box::new(move || {
-        let shared = shared.upgrade();
-        async move {
-            let Some(shared) = shared else { return false };
-            let Some(link) = shared.link(peer) else { return false };
-            ask(&shared, &link, Message::Control, PROBE, &[]).await.is_ok()
-        }
-        .boxed()
-    })))
+/// Sends `signal`. Returns the connection that it took, and its round trip without the opening of a stream.
+pub(crate) async fn signal(
+    shared: &Arc<Shared>,
+    link: &Arc<Link>,
+    signal: Signal,
+) -> Result<(ConnectionId, Duration), CallError> {
+    let lane = match signal {
+        Signal::Bulk => Lane::Bulk,
+        Signal::Probe => Lane::Main,
+    };
+    let stream = CallStream::get(shared, link, lane).await?;
+    let (connection, sent) = (stream.connection, Instant::now());
+    stream.ask(shared, link, Message::Control, signal as u8, &[]).await?;
+    Ok((connection, sent.elapsed()))
 }
 
-/// Sends a request on a stream of the pool, and returns the status and body of its answer.
-async fn ask(shared: &Shared, link: &Link, message: Message, kind: u8, body: &[u8]) -> Result<(u8, Bytes), CallError> {
-    let mut stream = match link.take_idle(Instant::now()) {
-        Some(stream) => stream,
-        None => {
-            let Opened { connection, stream, line } = shared.open(link, Kind::Call).await?;
-            CallStream { connection, io: Arc::new(Duplex::new(stream, &line)), inbox: Inbox::default(), _line: line }
-        }
-    };
-    let answered = stream.exchange(&shared.upload, link, message, kind, body).await;
-    let (status, answer) = answered.map_err(|e| CallError::Failed { peer: link.node, reason: e.to_string() })?;
-    // A peer that cannot read a request ends the stream behind the refusal. A stream with unread bytes belongs to a
-    // peer that sends more than was asked for. Neither is kept for the next call.
-    if status != MALFORMED && stream.inbox.is_empty() {
-        link.put_idle(Instant::now(), stream);
+/// Keeps an idle stream ready for a distant peer, so that a vote or a heartbeat does not take a second round trip.
+fn open_spare(shared: &Arc<Shared>, link: &Arc<Link>) {
+    let is_distant = !distance::delay(link.round_trip()).is_zero();
+    if !is_distant || link.has_idle() || link.is_opening_spare.swap(true, Ordering::Relaxed) {
+        return;
     }
-    Ok((status, answer))
+    let link = Arc::clone(link);
+    shared.spawn(async move {
+        if let Ok(opened) = link.open(Kind::Call, Lane::Main).await {
+            link.put_idle(Instant::now(), CallStream::new(opened));
+        }
+        link.is_opening_spare.store(false, Ordering::Relaxed);
+    });
 }
 
 fn outcome(peer: NodeId, status: u8, answer: Bytes) -> Result<Bytes, CallError> {
@@ -152,7 +197,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, peer: NodeId, connection: Connect
     io.close_later();
 }
 
-async fn serve_all(shared: &Shared, peer: NodeId, connection: ConnectionId, io: &Duplex) -> io::Result<()> {
+async fn serve_all(shared: &Arc<Shared>, peer: NodeId, connection: ConnectionId, io: &Duplex) -> io::Result<()> {
     let mut inbox = Inbox::default();
     loop {
         match timeout(SERVER_IDLE, inbox.fill(io, HEADER_LEN)).await {
@@ -165,7 +210,10 @@ async fn serve_all(shared: &Shared, peer: NodeId, connection: ConnectionId, io: 
             let why = format!("request of {len} bytes, at most {CALL_LEN_BYTES_MAX} are allowed");
             return refuse(shared, peer, io, why).await;
         }
-        if (len, kind) == (0, PROBE) {
+        if len == 0 && kind >= Signal::Bulk as u8 {
+            if kind == Signal::Bulk as u8 {
+                shared.link_to_serve(peer).set_bulk(connection);
+            }
             inbox.take(HEADER_LEN, 0);
             io.write(&call_header(0, OK), &[]).await?;
             continue;
@@ -201,9 +249,9 @@ async fn serve_all(shared: &Shared, peer: NodeId, connection: ConnectionId, io: 
                 let is_new = || shared.logic().is_ok_and(|logic| logic.is_of_new_step(service, &request));
                 let of_new_step = shared.upload.is_limited() && is_new();
                 let message = Message::new(service, body.len(), of_new_step);
-                let window = link.window(connection, message);
-                let sent = io.write_in_turn(&shared.upload, window.as_deref(), message, &header, &body);
-                let limit = if shared.upload.is_limited() { QUEUED_ANSWER_LIMIT } else { REQUEST_LIMIT };
+                let window = probes::window(shared, &link, message);
+                let sent = io.write_in_turn(&shared.upload, window.as_ref(), message, &header, &body);
+                let limit = if shared.upload.is_limited() || window.is_some() { QUEUED_ANSWER_LIMIT } else { REQUEST_LIMIT };
                 let sent = tokio::select! {
                     biased;
                     sent = timeout(limit, sent) => sent,

@@ -112,12 +112,12 @@ impl Duplex {
         poll_fn(|cx| self.ask(|stream| stream.poll_flush(cx))).await
     }
 
-    /// As [`Duplex::write`], at the pace that the node's uplink may have and within the connection's `window`. Not
+    /// As [`Duplex::write`], at the pace that the node's uplink may have and within the peer's `window`. Not
     /// cancel-safe.
     pub(crate) async fn write_in_turn(
         &self,
         upload: &Upload,
-        window: Option<&Window>,
+        window: Option<&Arc<Window>>,
         message: Message,
         header: &[u8],
         body: &[u8],
@@ -127,10 +127,11 @@ impl Duplex {
             return self.write(header, body).await;
         }
         let (mut header, mut rest) = (header, body);
+        let window = window.map(|window| (window, window.enter(body.len())));
         loop {
             let len = match (window, &turn) {
-                (Some(window), Some(turn)) => turn.aside(window.take(rest.len())).await,
-                (Some(window), None) => window.take(rest.len()).await,
+                (Some((window, position)), Some(turn)) => turn.aside(window.take(position, rest.len())).await,
+                (Some((window, position)), None) => window.take(position, rest.len()).await,
                 (None, _) => rest.len().min(PIECE_LEN_BYTES),
             };
             let piece;

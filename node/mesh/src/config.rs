@@ -3,6 +3,7 @@
 use crate::error::Failure;
 use crate::reach::is_loopback;
 use crate::relay::Relaying;
+use crate::transports::Proxies;
 use libp2p::multiaddr::Protocol;
 use libp2p::{Multiaddr, StreamProtocol, relay};
 use starling_bootstrap::{Identity, PeerBook};
@@ -23,6 +24,10 @@ pub struct MeshConfig {
     pub listen: Vec<Multiaddr>,
     /// Addresses under which other machines reach this node, where it cannot find them out itself (port forwarding).
     pub external: Vec<Multiaddr>,
+    /// Whether the operator means the public addresses of this machine itself to be known to everybody. Default: no.
+    pub is_public: bool,
+    /// Default: none.
+    pub proxies: Proxies,
     /// Nodes to dial again and again, with back-off, while there is no connection to them.
     pub bootstrap: Vec<(NodeId, Vec<Multiaddr>)>,
     /// Peers of the last run.
@@ -30,7 +35,7 @@ pub struct MeshConfig {
     /// Whether to look for peers in the local network. Default: no.
     pub mdns: bool,
     /// Whether to find out about NAT, and to work around it with relays and hole punching. `None`, the default:
-    /// when listening beyond loopback.
+    /// when listening beyond loopback or with an external address.
     pub nat: Option<bool>,
     /// How much to relay for members that cannot be dialled, once this node can be dialled from outside.
     pub relay: Relaying,
@@ -53,6 +58,8 @@ impl MeshConfig {
             network,
             listen: vec![loopback.with(Protocol::Tcp(0))],
             external: Vec::new(),
+            is_public: false,
+            proxies: Proxies::default(),
             bootstrap: Vec::new(),
             cached: PeerBook::new(),
             mdns: false,
@@ -66,7 +73,7 @@ impl MeshConfig {
     }
 
     pub(crate) fn wants_nat(&self) -> bool {
-        self.nat.unwrap_or_else(|| !self.listen.iter().all(is_loopback))
+        self.nat.unwrap_or_else(|| !self.listen.iter().all(is_loopback) || !self.external.is_empty())
     }
 }
 
@@ -88,7 +95,7 @@ pub struct Limits {
     /// Peers that this node is connected to at once, see [`starling_transport::connections`]. Default 512: about 100 KiB each
     /// when idle, so 50 MiB.
     pub connections: usize,
-    /// Limit of a dial to one address. Default 4 s: the caller has the cause within 5.
+    /// Limit for the first response of a dialled address. Default 4 s: the caller has the cause within 5.
     pub dial: Duration,
 }
 

@@ -9,10 +9,10 @@ use tokio::sync::oneshot;
 
 /// Callers that may wait for one connection; as many as may have a call or a stream in flight, see `Limits`.
 const WAITERS_MAX: usize = 192;
-/// Limit for identify on a new connection.
-const IDENTIFY_LIMIT: Duration = Duration::from_secs(5);
-/// Longest an attempt may last: looking the peer up (10 s), dialling twice (4 s each), identify.
-const ATTEMPT_LIMIT: Duration = Duration::from_secs(25);
+/// Limit for identify on a new connection: three round trips of a second, and two lost packets.
+const IDENTIFY_LIMIT: Duration = Duration::from_secs(8);
+/// Longest an attempt may last: a silent address (4 s), looking the peer up (10 s), the handshakes (16 s), identify.
+const ATTEMPT_LIMIT: Duration = Duration::from_secs(40);
 /// First and longest pause before a bootstrap node is dialled again.
 const BOOTSTRAP_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duration::from_secs(30));
 /// First and longest pause before a peer of a former connection is dialled again.
@@ -107,6 +107,10 @@ impl Dials {
 
     pub(crate) fn bootstrap(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.bootstrap.iter().copied()
+    }
+
+    pub(crate) fn add_bootstrap(&mut self, node: NodeId) {
+        self.bootstrap.insert(node);
     }
 
     pub(crate) fn is_bootstrap(&self, node: NodeId) -> bool {
@@ -228,7 +232,7 @@ impl Dials {
             Stage::Identifying(since) if now - since > IDENTIFY_LIMIT => {
                 Some("connected, and the peer did not identify itself")
             }
-            _ if now - a.started > ATTEMPT_LIMIT => Some("gave up after 25 s"),
+            _ if now - a.started > ATTEMPT_LIMIT => Some("gave up after 40 s"),
             _ => None,
         };
         self.attempts.iter().filter_map(|(n, a)| Some((*n, cause(a)?))).collect()

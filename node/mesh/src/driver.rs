@@ -74,7 +74,7 @@ impl Driver {
             swarm,
             dials: Dials::new(bootstrap),
             discovery: Discovery::default(),
-            nat: Nat::new(config.wants_nat()),
+            nat: Nat::new(config.wants_nat(), &config.external),
             router: (config.ask_router && config.wants_nat()).then(RouterPorts::default),
             scores: Scores::default(),
             shut_out: BTreeSet::new(),
@@ -227,6 +227,12 @@ impl Driver {
     fn on_command(&mut self, command: Command) {
         match command {
             Command::Connect { node, reply } => self.connect(node, Some(reply)),
+            Command::AddBootstrap { node } => {
+                self.dials.add_bootstrap(node);
+                if self.shared.link(node).is_some_and(|link| link.leads_outside()) {
+                    self.nat.want();
+                }
+            }
             Command::Publish { topic, body } => {
                 self.sync(); // the subscription came before the publication
                 self.publish(&topic, body);
@@ -255,7 +261,10 @@ impl Driver {
         self.wear_off_scores(now);
         self.heed_router();
         self.renew_relays(now);
+        self.check_external(now);
         self.close_replaced(now);
+        self.close_orphaned_bulk();
+        self.dial_bulk(now);
         self.shared.relay.heed_uplink(self.shared.uplink.look(now), self.shared.upload.bytes_per_s());
         for link in self.shared.links() {
             link.sweep(now);

@@ -25,24 +25,35 @@ pub enum MeshError {
 pub(crate) struct Failure {
     pub(crate) kind: DialFailure,
     pub(crate) message: String,
+    /// Whether TCP connected and libp2p's TLS handshake failed.
+    pub(crate) is_of_tls_handshake: bool,
 }
 
 impl Failure {
     pub(crate) fn new(kind: DialFailure, message: impl Into<String>) -> Self {
-        Self { kind, message: message.into() }
+        Self { kind, message: message.into(), is_of_tls_handshake: false }
     }
 
     pub(crate) fn other(message: impl Into<String>) -> Self {
         Self::new(DialFailure::Other, message)
     }
 
-    /// Whether TCP connected and the TLS handshake failed. libp2p hides the error's type, so its text has to tell.
-    pub(crate) fn is_of_tls_handshake(&self) -> bool {
-        self.message == libp2p::tls::UpgradeError::ClientUpgrade(io::ErrorKind::Other.into()).to_string()
+    pub(crate) fn of_tls_handshake(error: &(dyn Error + 'static)) -> Self {
+        let message = format!("something answered, but the handshake failed: {}", plain_cause(error));
+        Self { is_of_tls_handshake: true, ..Self::other(message) }
+    }
+
+    /// This failure of a direct dial, together with that of the same dial through the proxy. Whoever got an answer
+    /// directly has learned more than the proxy's refusal can tell.
+    pub(crate) fn and_through_proxy(self, proxied: Self) -> Self {
+        let was_answered = matches!(self.kind, DialFailure::Refused | DialFailure::Certificate | DialFailure::Tunnel);
+        let kind = if was_answered { self.kind } else { proxied.kind };
+        let hop = if proxied.kind == DialFailure::Proxy { "" } else { "through the proxy, " };
+        Self { kind, message: format!("{hop}{proxied} (without the proxy, {})", self.message), ..self }
     }
 }
 
-/// The deepest cause of a dial error, without the names of the layers above it.
+/// The cause of a dial error.
 pub(crate) fn plain(error: &TransportError<io::Error>) -> Failure {
     match error {
         TransportError::MultiaddrNotSupported(_) => Failure::other("this kind of address is not supported"),
@@ -51,8 +62,12 @@ pub(crate) fn plain(error: &TransportError<io::Error>) -> Failure {
 }
 
 pub(crate) fn plain_io(error: &io::Error) -> Failure {
-    // libp2p wraps errors many layers deep: the innermost one names the cause.
-    let mut deepest: &(dyn Error + 'static) = error;
+    plain_cause(error)
+}
+
+/// The deepest cause of an error, without the names of the many layers that libp2p wraps around it.
+pub(crate) fn plain_cause(error: &(dyn Error + 'static)) -> Failure {
+    let mut deepest = error;
     loop {
         // An io::Error hides the error it was made of from `source`.
         let next = match deepest.downcast_ref::<io::Error>() {
@@ -63,6 +78,9 @@ pub(crate) fn plain_io(error: &io::Error) -> Failure {
             Some(next) => deepest = next,
             None => break,
         }
+    }
+    if let Some(failure) = deepest.downcast_ref::<Failure>() {
+        return failure.clone();
     }
     // libp2p's nested `Either` errors forward their text, and hide their types.
     let text = deepest.to_string();
@@ -76,5 +94,15 @@ pub(crate) fn plain_io(error: &io::Error) -> Failure {
         Failure::other("the relay is gone")
     } else {
         Failure::other(text)
+    }
+}
+
+/// The status of the HTTP response that starts with `head`, as a number and for a message. The server's own words are
+/// left out, since they could echo a password or control a terminal.
+pub(crate) fn status_line(head: &[u8]) -> (Option<u16>, String) {
+    let code = head.strip_prefix(b"HTTP/1.").and_then(|rest| rest.get(2..5));
+    match code.and_then(|code| http::StatusCode::from_bytes(code).ok()) {
+        Some(status) => (Some(status.as_u16()), status.to_string()),
+        None => (None, "its response is not HTTP".into()),
     }
 }

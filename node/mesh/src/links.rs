@@ -2,9 +2,9 @@
 
 use crate::calls::CallStream;
 use crate::config::Limits;
-use crate::reach::Reach;
+use crate::latency::Latency;
+use crate::reach::{Reach, is_tcp};
 use crate::substreams::{Kind, OpenError, OpenRequest};
-use crate::upload::Message;
 use crate::window::Window;
 use libp2p::swarm::ConnectionId;
 use libp2p::{Multiaddr, Stream};
@@ -12,6 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use starling_protocol::NodeId;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use std::sync::Arc;
+use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -22,6 +23,9 @@ pub(crate) const CLIENT_IDLE: Duration = Duration::from_secs(30);
 
 /// This many peers share the memory of inbound calls, if each uses as much as it can get.
 const PEERS_AT_ONCE: usize = 8;
+
+/// A peer with a private address is paced from this round trip on, since a VPN may lead to it.
+const PACED_FROM: Duration = Duration::from_millis(5);
 
 /// All connections to one peer. Created with the first, dropped after the last.
 pub(crate) struct Link {
@@ -35,6 +39,9 @@ pub(crate) struct Link {
     served_bulk: Semaphore,
     /// Bounds the generation streams open to the peer.
     pub(crate) streams: Arc<Semaphore>,
+    /// Whether a probe outside of a window is under way, and whether a spare stream is being opened.
+    pub(crate) is_measuring: AtomicBool,
+    pub(crate) is_opening_spare: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -50,8 +57,8 @@ pub(crate) struct Connection {
     /// The address at the other end; of a relayed connection, that at the relay.
     pub(crate) remote: Multiaddr,
     pub(crate) is_relayed: bool,
-    /// Of a relayed connection.
-    pub(crate) window: Option<Arc<Window>>,
+    /// Whether it is for weights and rollouts only, see `bulk.rs`.
+    pub(crate) is_bulk: bool,
     pub(crate) is_dialled: bool,
     /// Whether the other end is a router in front of the peer. Identify tells that.
     pub(crate) crosses_nat: bool,
@@ -90,14 +97,53 @@ struct State {
     idle: Vec<(Instant, CallStream)>,
     /// Whether identify has shown that the peer is of this mesh.
     confirmed: bool,
+    /// These two describe the path of the best connection.
+    latency: Latency,
+    window: Option<Arc<Window>>,
+    /// This node's newest dial of a bulk connection, and its time.
+    bulk_dial: Option<(ConnectionId, Instant)>,
 }
 
 impl State {
-    /// The connection for new streams: the newest, as the ones before it may lead to a process that was killed. QUIC
-    /// notices that only after its idle timeout, and a restarted peer would be unreachable for so long. A relayed one
-    /// serves only while there is no other.
+    /// The connection for new streams. A relayed one serves only while there is no other, and QUIC goes before TCP,
+    /// where one lost packet holds up all streams. Among equals it is the newest, as the ones before it may lead to a
+    /// process that was killed.
     fn best(&self) -> Option<&Connection> {
-        self.connections.iter().rev().min_by_key(|line| line.is_relayed)
+        self.connections.iter().rev().min_by_key(|line| (line.is_relayed, line.is_bulk, is_tcp(&line.remote)))
+    }
+
+    fn for_lane(&self, lane: Lane) -> Option<&Connection> {
+        self.connections.iter().rfind(|line| line.is_bulk && lane == Lane::Bulk).or_else(|| self.best())
+    }
+
+    /// Changes the connections. Returns the idle streams that no call would take any more, to be closed outside the lock.
+    fn change(&mut self, change: impl FnOnce(&mut Vec<Connection>)) -> Vec<(Instant, CallStream)> {
+        let was_relayed = self.best().map(|line| line.is_relayed);
+        change(&mut self.connections);
+        if self.best().map(|line| line.is_relayed) != was_relayed {
+            (self.latency, self.window) = (Latency::default(), None);
+        }
+        let (used, unused) = std::mem::take(&mut self.idle).into_iter().partition(|(_, it)| self.is_used(it.connection));
+        self.idle = used;
+        unused
+    }
+
+    fn is_used(&self, id: ConnectionId) -> bool {
+        [Lane::Main, Lane::Bulk].into_iter().any(|lane| self.for_lane(lane).is_some_and(|line| line.id == id))
+    }
+}
+
+/// The connection that a stream should use.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Lane {
+    Main,
+    /// The bulk connection, or the main one if there is none.
+    Bulk,
+}
+
+impl Lane {
+    pub(crate) fn of(service: Service) -> Self {
+        if matches!(service, Service::Blobs | Service::Rollouts | Service::Parts) { Self::Bulk } else { Self::Main }
     }
 }
 
@@ -112,6 +158,8 @@ impl Link {
             control: Semaphore::new(limits.calls_per_peer),
             bulk: Semaphore::new(limits.calls_per_peer),
             streams: Arc::new(Semaphore::new(limits.streams_per_peer)),
+            is_measuring: AtomicBool::new(false),
+            is_opening_spare: AtomicBool::new(false),
             state: Mutex::default(),
         }
     }
@@ -139,14 +187,50 @@ impl Link {
     }
 
     /// Adds a connection. If new streams use it from now on, idle ones of other connections are closed.
-    pub(crate) fn add_connection(&self, line: Connection) {
-        let old = {
-            let mut state = self.lock();
-            let id = line.id;
-            state.connections.push(line);
-            if state.best().is_some_and(|best| best.id == id) { std::mem::take(&mut state.idle) } else { Vec::new() }
-        };
-        drop(old); // outside the lock
+    pub(crate) fn add_connection(&self, mut line: Connection) {
+        line.is_bulk = self.bulk_dial().is_some_and(|(id, _)| id == line.id);
+        let _unused = self.lock().change(|all| all.push(line));
+    }
+
+    /// Notes that the peer has dialled a connection for bulk data. Its only direct connection remains the main one.
+    pub(crate) fn set_bulk(&self, id: ConnectionId) {
+        let _unused = self.lock().change(|all| {
+            let has_main = all.iter().any(|line| line.id != id && !line.is_bulk && !line.is_relayed);
+            all.iter_mut().filter(|line| line.id == id && !line.is_relayed).for_each(|line| line.is_bulk = has_main);
+        });
+    }
+
+    pub(crate) fn has_bulk(&self) -> bool {
+        self.lock().connections.iter().any(|line| line.is_bulk)
+    }
+
+    pub(crate) fn bulk_dial(&self) -> Option<(ConnectionId, Instant)> {
+        self.lock().bulk_dial
+    }
+
+    pub(crate) fn set_bulk_dial(&self, id: ConnectionId, now: Instant) {
+        self.lock().bulk_dial = Some((id, now));
+    }
+
+    /// Bulk connections that are left without a direct main one.
+    pub(crate) fn orphaned_bulk(&self) -> Vec<ConnectionId> {
+        let state = self.lock();
+        let is_orphaned = state.best().is_some_and(|best| best.is_bulk);
+        state.connections.iter().filter(|line| is_orphaned && line.is_bulk).map(|line| line.id).collect()
+    }
+
+    /// Takes a round trip that was measured on a connection. Returns whether another should be measured at once.
+    pub(crate) fn note_round_trip(&self, id: ConnectionId, round_trip: Duration) -> bool {
+        let mut state = self.lock();
+        state.best().is_some_and(|best| best.id == id) && state.latency.note(round_trip, tokio::time::Instant::now())
+    }
+
+    pub(crate) fn round_trip(&self) -> Duration {
+        self.lock().latency.round_trip()
+    }
+
+    pub(crate) fn shortest_round_trip(&self) -> Duration {
+        self.lock().latency.shortest()
     }
 
     /// Ends all connections: what waits for the peer fails now.
@@ -158,8 +242,7 @@ impl Link {
     pub(crate) fn remove_connection(&self, id: ConnectionId) -> bool {
         let mut state = self.lock();
         state.connections.iter().filter(|line| line.id == id).for_each(Connection::end);
-        state.connections.retain(|line| line.id != id);
-        state.idle.retain(|(_, s)| s.connection != id);
+        state.change(|all| all.retain(|line| line.id != id));
         state.connections.is_empty()
     }
 
@@ -173,9 +256,17 @@ impl Link {
         self.lock().connections.iter().find(|line| line.id == id).map(look)
     }
 
-    /// The window that `message` keeps to on a connection.
-    pub(crate) fn window(&self, id: ConnectionId, message: Message) -> Option<Arc<Window>> {
-        if message.is_long() { self.with_line(id, |line| line.window.clone())? } else { None }
+    /// The window for long messages, which `new` makes when it is first needed. Within a local network there is none.
+    pub(crate) fn window(&self, new: impl FnOnce() -> Window) -> Option<Arc<Window>> {
+        let mut state = self.lock();
+        let best = state.best()?;
+        let is_paced = best.is_relayed
+            || match Reach::of_remote(&best.remote) {
+                Reach::Machine => false,
+                Reach::Network => state.latency.shortest() >= PACED_FROM,
+                Reach::Outside => true,
+            };
+        is_paced.then(|| Arc::clone(state.window.get_or_insert_with(|| Arc::new(new()))))
     }
 
     pub(crate) fn set_crosses_nat(&self, id: ConnectionId, crosses_nat: bool) {
@@ -186,7 +277,7 @@ impl Link {
 
     /// Whether new streams go straight to another network.
     pub(crate) fn leads_outside(&self) -> bool {
-        self.with_best(|line| !line.is_relayed && Reach::of(&line.remote) == Reach::Outside).unwrap_or(false)
+        self.with_best(|line| !line.is_relayed && Reach::of_remote(&line.remote) == Reach::Outside).unwrap_or(false)
     }
 
     /// Whether one of the connections leads through a relay.
@@ -204,17 +295,28 @@ impl Link {
         state.connections.iter().filter(|line| line.is_relayed && line.is_idle()).map(|line| line.id).collect()
     }
 
-    /// The call stream used last, if one is idle.
-    pub(crate) fn take_idle(&self, now: Instant) -> Option<CallStream> {
-        let (since, stream) = self.lock().idle.pop()?;
+    /// The lane's call stream that was used last, if one is idle.
+    pub(crate) fn take_idle(&self, lane: Lane, now: Instant) -> Option<CallStream> {
+        let (since, stream) = {
+            let mut state = self.lock();
+            let id = state.for_lane(lane)?.id;
+            let at = state.idle.iter().rposition(|(_, stream)| stream.connection == id)?;
+            state.idle.remove(at)
+        };
         // The last one is the youngest: if it is too old, all are, and the sweep will take them.
         (now.duration_since(since) < CLIENT_IDLE).then_some(stream)
+    }
+
+    /// Whether the main connection has an idle call stream.
+    pub(crate) fn has_idle(&self) -> bool {
+        let state = self.lock();
+        state.best().is_some_and(|best| state.idle.iter().any(|(_, stream)| stream.connection == best.id))
     }
 
     /// Keeps a stream for the next call after its call has ended.
     pub(crate) fn put_idle(&self, now: Instant, stream: CallStream) {
         let mut state = self.lock();
-        if state.best().is_some_and(|best| best.id == stream.connection) {
+        if state.is_used(stream.connection) {
             state.idle.push((now, stream));
         }
     }
@@ -229,10 +331,10 @@ impl Link {
         drop(old); // outside the lock
     }
 
-    /// Opens a substream on the best connection.
-    pub(crate) async fn open(&self, kind: Kind) -> Result<Opened, OpenError> {
-        let best = self.with_best(|line| (line.id, line.opens.clone(), Arc::clone(&line.called)));
-        let (connection, opens, line) = best.ok_or(OpenError::Closed)?;
+    /// Opens a substream on the lane's connection.
+    pub(crate) async fn open(&self, kind: Kind, lane: Lane) -> Result<Opened, OpenError> {
+        let chosen = self.lock().for_lane(lane).map(|line| (line.id, line.opens.clone(), Arc::clone(&line.called)));
+        let (connection, opens, line) = chosen.ok_or(OpenError::Closed)?;
         let stream = open_by(&opens, kind).await?;
         Ok(Opened { connection, stream, line })
     }

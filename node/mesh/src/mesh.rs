@@ -3,21 +3,23 @@
 use crate::config::{MeshConfig, Names, without_peer};
 use crate::driver::Driver;
 use crate::error::MeshError;
+use crate::external::ExternalFault;
 use crate::links::Link;
-use crate::nat::relay_of;
-use crate::reach::Reach;
+use crate::reach::{Reach, relay_of};
 use crate::relay::{IsInvited, RelayReport};
 use crate::shared::{COMMANDS_BOUND, Command, Shared};
 use crate::upload::Upload;
-use crate::{behaviour, calls, streams};
+use crate::{behaviour, calls, probes, streams};
 use async_trait::async_trait;
 use bytes::Bytes;
+use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
 use starling_bootstrap::identity::peer_id_of_known;
 use starling_bootstrap::ticket::parse_address;
 use starling_bootstrap::{PeerBook, Source};
 use starling_protocol::NodeId;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, GOSSIP_LEN_BYTES_MAX, Service, Topic, Unreached};
+use starling_transport::distance::allowance;
 use starling_transport::{CallError, FrameStream, Inbound, Transport};
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -47,12 +49,16 @@ pub struct ConnectionReport {
     pub crosses_nat: bool,
     /// Whether the newest attempt to get through both routers worked, or why not; `None` if there was none.
     pub punched: Option<Result<(), String>>,
+    pub round_trip: Duration,
 }
 
 /// A node's part of the mesh. It ends when the last handle is dropped, or in order with [`Mesh::shutdown`].
 pub struct Mesh {
     pub(crate) shared: Arc<Shared>,
     commands: mpsc::Sender<Command>,
+    /// [`MeshConfig::external`] and [`MeshConfig::is_public`].
+    external: Vec<Multiaddr>,
+    is_public: bool,
 }
 
 impl std::fmt::Debug for Mesh {
@@ -72,11 +78,6 @@ impl Mesh {
         let (commands, received) = mpsc::channel(COMMANDS_BOUND);
         let mut book = config.cached.clone();
         book.forgive();
-        for (node, addresses) in config.bootstrap.iter().filter(|(n, _)| *n != local) {
-            for address in addresses {
-                book.add(*node, without_peer(address), Source::Config);
-            }
-        }
         let names = Names::new(config.network);
         // The driver must end when all handles are gone, so its shared state holds no strong sender.
         let shared = Arc::new(Shared::new(
@@ -88,11 +89,14 @@ impl Mesh {
             config.relay,
             commands.downgrade(),
         ));
+        for (node, addresses) in &config.bootstrap {
+            shared.learn(*node, addresses.iter().cloned(), Source::Config);
+        }
         let swarm = behaviour::swarm(&config, &shared)?;
         let (ready, started) = oneshot::channel();
         let driver = Driver::new(swarm, Arc::clone(&shared), &config, received, ready);
+        let mesh = Arc::new(Self { shared, commands, external: config.external.clone(), is_public: config.is_public });
         tokio::spawn(driver.run(config));
-        let mesh = Arc::new(Self { shared, commands });
         match tokio::time::timeout(START_LIMIT, started).await {
             Ok(Ok(Ok(()))) => Ok(mesh),
             Ok(Ok(Err(error))) => Err(error),
@@ -109,6 +113,31 @@ impl Mesh {
     /// Tells the relay who is invited; strangers get only a share of it. Until then, everybody is a stranger.
     pub fn set_invited(&self, is_invited: IsInvited) {
         self.shared.relay.set_invited(is_invited);
+    }
+
+    /// Dials `peer` at `addresses`, and from then on again whenever its connection is gone.
+    ///
+    /// # Errors
+    /// [`CallError::NotConnected`] with the cause for each address. The peer is then not dialled again.
+    pub async fn connect(&self, peer: NodeId, addresses: Vec<Multiaddr>) -> Result<(), CallError> {
+        self.shared.learn(peer, addresses, Source::Config);
+        // The first attempt may be one that began without these addresses.
+        if self.shared.connect(peer).await.is_err() {
+            self.shared.connect(peer).await?;
+        }
+        self.commands.send(Command::AddBootstrap { node: peer }).await.map_err(|_closed| CallError::Closed)
+    }
+
+    /// Whether `peer` has proven its identity on a connection, although it may not have named its mesh yet.
+    #[must_use]
+    pub fn has_answered(&self, peer: NodeId) -> bool {
+        self.shared.link(peer).is_some()
+    }
+
+    /// A sign that the addresses of [`MeshConfig::external`] do not work.
+    #[must_use]
+    pub fn external_fault(&self) -> Option<ExternalFault> {
+        self.shared.external_fault.lock().clone()
     }
 
     /// Addresses that could not be dialled, with causes, of peers without a connection.
@@ -186,11 +215,13 @@ impl Mesh {
         let links = self.shared.links();
         let confirmed = links.iter().filter(|link| link.is_confirmed());
         let report = |link: &Arc<Link>| {
+            let round_trip = link.round_trip();
             link.with_best(|line| ConnectionReport {
                 peer: link.node,
+                round_trip,
                 address: without_peer(&line.remote).to_string(),
                 is_relayed: line.is_relayed,
-                relay: if line.is_relayed { relay_of(&line.remote) } else { None },
+                relay: relay_of(&line.remote).map(|(relay, _)| relay),
                 is_dialled: line.is_dialled,
                 crosses_nat: line.crosses_nat,
                 // Only one side is told that they gave up.
@@ -252,6 +283,16 @@ impl Transport for Mesh {
         self.shared.listen().into_iter().map(|a| a.with(Protocol::P2p(peer)).to_string()).collect()
     }
 
+    fn public_addresses(&self) -> Vec<String> {
+        let external = self.external.iter().filter(|address| Reach::of(address) == Reach::Outside).cloned();
+        let own = self.shared.own_public().into_iter().filter(|own| self.is_public && !self.external.contains(own));
+        external.chain(own).map(|address| address.to_string()).collect()
+    }
+
+    fn round_trip(&self, peer: NodeId) -> Duration {
+        self.shared.link(peer).map(|link| link.round_trip()).unwrap_or_default()
+    }
+
     fn connected(&self) -> Vec<NodeId> {
         self.shared.links().iter().filter(|l| l.is_confirmed()).map(|l| l.node).collect()
     }
@@ -304,10 +345,9 @@ impl Transport for Mesh {
             return Err(CallError::TooLong { got: body.len(), max: CALL_LEN_BYTES_MAX });
         }
         let deadline = Instant::now() + limit;
-        let late = move || CallError::Timeout { peer, after: limit };
         if peer == self.shared.local {
             let answer = timeout_at(deadline, calls::call_local(&self.shared, service, body)).await;
-            return answer.unwrap_or_else(|_elapsed| Err(late()));
+            return answer.unwrap_or(Err(CallError::Timeout { peer, after: limit }));
         }
         let link = match timeout_at(deadline, self.shared.connect(peer)).await {
             Ok(link) => link?,
@@ -315,10 +355,13 @@ impl Transport for Mesh {
         };
         let _in_use = self.shared.in_use(peer);
         let shared = Arc::clone(&self.shared);
+        let allowance = allowance(link.round_trip());
         let call = async move {
-            timeout_at(deadline, calls::call(&shared, &link, service, &body))
-                .await
-                .unwrap_or_else(|_elapsed| Err(late()))
+            let answer = timeout_at(deadline + allowance, calls::call(&shared, &link, service, &body)).await;
+            answer.unwrap_or_else(|_elapsed| {
+                probes::measure(&shared, &link);
+                Err(CallError::Timeout { peer, after: limit + allowance })
+            })
         };
         if service.is_control() {
             return call.await;
@@ -337,8 +380,9 @@ impl Transport for Mesh {
             Ok(link) => link?,
             Err(_elapsed) => return Err(self.still_dialling(peer, limit)),
         };
-        let opened = timeout_at(deadline, streams::open(&self.shared, &link)).await;
-        opened.unwrap_or(Err(CallError::Timeout { peer, after: limit }))
+        let allowance = allowance(link.round_trip());
+        let opened = timeout_at(deadline + allowance, streams::open(&self.shared, &link)).await;
+        opened.unwrap_or(Err(CallError::Timeout { peer, after: limit + allowance }))
     }
 
     fn publish(&self, topic: Topic, body: Vec<u8>) {

@@ -3,8 +3,9 @@
 
 use crate::config::without_peer;
 use crate::driver::Driver;
+use crate::external::ExternalAddresses;
 use crate::links::{Connection, Link};
-use crate::reach::{Reach, is_relayed};
+use crate::reach::{Reach, ip_of, is_relayed, is_tunnelled};
 use crate::router::{Change, RouterPorts};
 use libp2p::core::transport::ListenerId;
 use libp2p::kad::Mode;
@@ -47,9 +48,10 @@ const ASKED_MAX: usize = 4096;
 pub(crate) struct Nat {
     /// Whether this node is to be reached from other networks.
     is_wanted: bool,
-    /// Addresses that the router says it forwards, and through which no member has come in yet. A firewall on this
+    /// Addresses that the operator or the router names, and through which no member has come in yet. A firewall on this
     /// machine or at the provider may still be in the way.
     unproven: BTreeSet<Multiaddr>,
+    external: ExternalAddresses,
     /// Members that relay, each with the address that others are told.
     relays: BTreeMap<NodeId, Multiaddr>,
     /// Listeners at relays.
@@ -89,8 +91,14 @@ impl Reservation {
 }
 
 impl Nat {
-    pub(crate) fn new(is_wanted: bool) -> Self {
-        Self { is_wanted, ..Self::default() }
+    pub(crate) fn new(is_wanted: bool, external: &[Multiaddr]) -> Self {
+        let external = ExternalAddresses::new(external);
+        Self { is_wanted, unproven: external.addresses().iter().cloned().collect(), external, ..Self::default() }
+    }
+
+    /// Makes a node that started on loopback look for relays.
+    pub(crate) fn want(&mut self) {
+        self.is_wanted = true;
     }
 
     /// Notes that this node dials `address`.
@@ -122,7 +130,8 @@ impl Nat {
     /// Whether a connection from `from` to this node's address `dialled` shows that others can dial it, too. It does
     /// not if this node sent something there before, as firewalls let replies in.
     fn is_proof(&self, from: &Multiaddr, dialled: &Multiaddr, now: Instant) -> bool {
-        Reach::of(from) == Reach::Outside && Reach::of(dialled) == Reach::Outside && !self.may_answer(from, now)
+        let is_unasked = is_tunnelled(from) || !self.may_answer(from, now);
+        Reach::of_remote(from) == Reach::Outside && Reach::of(dialled) == Reach::Outside && is_unasked
     }
 
     /// Whether others reach this node through `relay`, or soon will.
@@ -147,25 +156,9 @@ impl Nat {
     }
 }
 
-fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
-    match address.iter().next()? {
-        Protocol::Ip4(ip) => Some(ip.into()),
-        Protocol::Ip6(ip) => Some(ip.into()),
-        _ => None,
-    }
-}
-
 /// Whether a peer is seen at a public IP address that is not among those that it lists as its own.
 fn is_translated(seen: &Multiaddr, listed: &[Multiaddr]) -> bool {
     Reach::of(seen) == Reach::Outside && ip_of(seen).is_some_and(|ip| !listed.iter().any(|a| ip_of(a) == Some(ip)))
-}
-
-/// The relay of an address that leads through one.
-pub(crate) fn relay_of(address: &Multiaddr) -> Option<NodeId> {
-    address.iter().take_while(|part| *part != Protocol::P2pCircuit).find_map(|part| match part {
-        Protocol::P2p(peer) => node_id_of(&peer),
-        _ => None,
-    })
 }
 
 impl Driver {
@@ -174,12 +167,21 @@ impl Driver {
         let Some(link) = self.shared.link(node) else { return };
         let line = |line: &Connection| (line.remote.clone(), line.is_dialled, line.is_relayed);
         let Some((remote, is_dialled, is_through_relay)) = link.with_line(connection, line) else { return };
+        let observed = without_peer(&info.observed_addr);
         if is_through_relay {
+            if !is_dialled {
+                self.nat.external.on_came_through_relay(Instant::now());
+            }
             return self.dial_straight(node, info);
+        }
+        if !is_dialled {
+            self.nat.external.on_dialled_at(&observed);
+        } else if self.shared.relay.is_invited(node) && self.nat.external.on_seen_at(&observed) {
+            self.nat.unproven.extend(self.nat.external.addresses().iter().cloned());
         }
         // Others must reach the relay as well. This node did, unless the relay came to it or both met half-way.
         let is_open =
-            (is_dialled || Reach::of(&remote) < Reach::Outside) && self.shared.punch(node) != Some(Ok(connection));
+            (is_dialled || Reach::of_remote(&remote) < Reach::Outside) && self.shared.punch(node) != Some(Ok(connection));
         let offers = info.protocols.contains(&relay::HOP_PROTOCOL_NAME);
         // That this node reaches the relay at an address proves more than that the relay lists it: it lists those of its
         // containers and its local network, too.
@@ -201,7 +203,7 @@ impl Driver {
         }
         // While there is a relayed connection, a direct one may have come through a hole in the firewall.
         if !is_dialled && !link.has_relayed() {
-            self.on_came_in(&remote, &without_peer(&info.observed_addr));
+            self.on_came_in(&remote, &observed);
         }
     }
 
@@ -230,7 +232,7 @@ impl Driver {
             return;
         }
         if self.nat.unproven.remove(dialled) {
-            tracing::info!(address = %dialled, %from, "reached through the router's port");
+            tracing::info!(address = %dialled, %from, "reached at an external address");
         } else if self.shared.listens_on(dialled) && !self.shared.external().contains(dialled) {
             tracing::info!(address = %dialled, %from, "reached from outside");
             self.swarm.add_external_address(dialled.clone());
@@ -299,6 +301,15 @@ impl Driver {
                 }
             }
             self.on_reach_changed();
+        }
+    }
+
+    /// Tells the status and the log when the addresses of `--external` seem not to work.
+    pub(crate) fn check_external(&self, now: Instant) {
+        let fault = self.nat.external.fault(now);
+        let before = std::mem::replace(&mut *self.shared.external_fault.lock(), fault.clone());
+        if let Some(fault) = fault.filter(|fault| before.as_ref() != Some(fault)) {
+            tracing::warn!("{fault}");
         }
     }
 
@@ -426,12 +437,22 @@ mod tests {
 
     #[test]
     fn a_routers_port_replaces_the_last_relay_only_once_it_is_proven() {
-        let mut nat = Nat::new(true);
+        let mut nat = Nat::new(true, &[]);
         let mapped: [Multiaddr; 1] = ["/ip4/1.2.3.4/udp/4001/quic-v1".parse().unwrap()];
         nat.unproven.extend(mapped.clone());
         assert_eq!((nat.relays_needed(&[]), nat.relays_needed(&mapped)), (2, 1));
         nat.unproven.clear();
         assert_eq!(nat.relays_needed(&mapped), 0);
+    }
+
+    #[test]
+    fn an_external_address_needs_a_proof_which_may_come_through_a_tunnel() {
+        let [external, tunnel, local]: [Multiaddr; 3] =
+            ["/dns/a.example/tcp/443/tls/ws", "/ip4/127.0.0.1/tcp/9/ws", "/ip4/127.0.0.1/tcp/9"].map(|a| a.parse().unwrap());
+        let (mut nat, now) = (Nat::new(true, std::slice::from_ref(&external)), Instant::now());
+        nat.on_asked(&local, now);
+        assert_eq!(nat.relays_needed(std::slice::from_ref(&external)), 1);
+        assert!(nat.is_proof(&tunnel, &external, now) && !nat.is_proof(&local, &external, now));
     }
 
     #[test]

@@ -4,7 +4,8 @@ use crate::config::without_peer;
 use crate::dial::{Stage, Waiter};
 use crate::driver::Driver;
 use crate::error::{Failure, plain};
-use crate::reach::is_loopback;
+use crate::probes;
+use crate::reach::{Reach, is_loopback};
 use crate::shared::now_ms;
 use libp2p::core::ConnectedPoint;
 use libp2p::swarm::dial_opts::{DialOpts, PeerCondition};
@@ -95,7 +96,7 @@ impl Driver {
 
     /// Handles a failed dial, one of the driver's own or of Kademlia.
     pub(crate) fn on_dial_error(&mut self, peer: PeerId, dial: ConnectionId, error: DialError) {
-        let Some(node) = node_id_of(&peer) else { return };
+        let Some(node) = node_id_of(&peer).filter(|node| !self.is_bulk_dial(*node, dial)) else { return };
         // One wrong answer ends the whole dial; the other addresses are still worth a try.
         let cut_short = matches!(error, DialError::WrongPeerId { .. } | DialError::LocalPeerId { .. });
         let mut collided = Vec::new();
@@ -105,7 +106,7 @@ impl Driver {
                 continue;
             }
             address.iter().for_each(|address| self.nat.on_asked(address, Instant::now()));
-            collided.extend(address.as_ref().filter(|_| why.is_of_tls_handshake()).map(without_peer));
+            collided.extend(address.as_ref().filter(|_| why.is_of_tls_handshake).map(without_peer));
             self.note_failure(node, address, why);
         }
         if self.shared.link(node).is_some() {
@@ -298,6 +299,9 @@ impl Driver {
             book.add(node, remote.clone(), Source::Identify);
             book.seen(node, &remote, now_ms());
         }
+        if self.is_bulk_dial(node, connection) {
+            self.announce_bulk(node);
+        }
         self.set_stage(node, Stage::Identifying(Instant::now()));
         self.make_room(node);
     }
@@ -361,13 +365,18 @@ impl Driver {
     fn confirm(&mut self, node: NodeId, peer: PeerId, connection: ConnectionId, info: &identify::Info) {
         let Some(link) = self.shared.link(node) else { return };
         // A peer's loopback addresses are of no use on another machine.
-        let here = self.remotes.get(&connection).is_none_or(is_loopback);
+        let here = self.remotes.get(&connection).is_none_or(|remote| Reach::of_remote(remote) == Reach::Machine);
         let usable: Vec<_> = info.listen_addrs.iter().filter(|a| here || !is_loopback(a)).cloned().collect();
         for address in &usable {
             self.swarm.behaviour_mut().kad.add_address(&peer, without_peer(address));
         }
         self.shared.learn(node, usable, Source::Identify);
+        let is_first = !self.runs.contains_key(&connection);
         self.close_former_lives(node, connection, &info.agent_version);
+        // Identify takes one round trip, and the first calls follow before the first ping has returned.
+        if let Some(round_trip) = link.with_line(connection, |line| line.since.elapsed()).filter(|_| is_first) {
+            probes::note(&self.shared, &link, connection, round_trip);
+        }
         if !link.is_confirmed() {
             link.confirm();
             tracing::info!(peer = %node, agent = %info.agent_version, "peer joined");
@@ -453,7 +462,12 @@ impl Driver {
 
     pub(crate) fn on_ping(&mut self, event: &ping::Event) {
         match &event.result {
-            Ok(_) => drop(self.ping_failures.remove(&event.connection)),
+            Ok(round_trip) => {
+                self.ping_failures.remove(&event.connection);
+                if let Some(link) = node_id_of(&event.peer).and_then(|node| self.shared.link(node)) {
+                    probes::note(&self.shared, &link, event.connection, *round_trip);
+                }
+            }
             Err(ping::Failure::Unsupported) => {}
             Err(ping::Failure::Timeout | ping::Failure::Other { .. }) => {
                 let failures = self.ping_failures.entry(event.connection).or_default();

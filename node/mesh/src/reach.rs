@@ -2,6 +2,8 @@
 
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
+use starling_bootstrap::node_id_of;
+use starling_protocol::NodeId;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 /// From where an address can be dialled, the nearest first.
@@ -30,6 +32,13 @@ impl Reach {
             // Names are given to what others are to find.
             _ => Self::Outside,
         }
+    }
+
+    /// Where the other end of a connection is. Whoever comes through a tunnel seems to be on the tunnel's machine, and
+    /// may be anywhere.
+    #[must_use]
+    pub(crate) fn of_remote(remote: &Multiaddr) -> Self {
+        if is_tunnelled(remote) { Self::Outside } else { Self::of(remote) }
     }
 
     /// The reach of an IP address.
@@ -76,6 +85,36 @@ pub(crate) fn is_of_device(address: &Multiaddr) -> bool {
 #[must_use]
 pub fn is_relayed(address: &Multiaddr) -> bool {
     address.iter().any(|part| part == Protocol::P2pCircuit)
+}
+
+/// Whether an address is that of a WebSocket.
+#[must_use]
+pub fn is_tunnelled(address: &Multiaddr) -> bool {
+    address.iter().any(|part| matches!(part, Protocol::Ws(_) | Protocol::Wss(_)))
+}
+
+/// Whether an address is dialled over TCP.
+#[must_use]
+pub fn is_tcp(address: &Multiaddr) -> bool {
+    address.iter().any(|part| matches!(part, Protocol::Tcp(_)))
+}
+
+pub(crate) fn ip_of(address: &Multiaddr) -> Option<IpAddr> {
+    match address.iter().next()? {
+        Protocol::Ip4(ip) => Some(ip.into()),
+        Protocol::Ip6(ip) => Some(ip.into()),
+        _ => None,
+    }
+}
+
+/// The relay of an address that leads through one, and the relay's own address.
+#[must_use]
+pub fn relay_of(address: &Multiaddr) -> Option<(NodeId, Multiaddr)> {
+    let mut to_relay: Multiaddr = address.iter().take_while(|part| *part != Protocol::P2pCircuit).collect();
+    match to_relay.pop()? {
+        Protocol::P2p(peer) if is_relayed(address) => Some((node_id_of(&peer)?, to_relay)),
+        _ => None,
+    }
 }
 
 #[cfg(test)]

@@ -3,8 +3,9 @@
 use crate::config::{Limits, Names, without_peer};
 use crate::duplicate_identity::LivesOfNodes;
 use crate::error::Failure;
-use crate::links::{Link, Opened};
-use crate::reach::{Reach, is_of_device, is_relayed};
+use crate::external::ExternalFault;
+use crate::links::{Lane, Link, Opened};
+use crate::reach::{Reach, is_loopback, is_of_device, is_relayed, relay_of};
 use crate::relay::{Relay, Relaying};
 use crate::substreams::{Kind, OpenError};
 use crate::uplink::Uplink;
@@ -24,7 +25,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::future::Future;
 use std::ops::Bound;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -45,6 +46,10 @@ pub(crate) enum Command {
     Connect {
         node: NodeId,
         reply: oneshot::Sender<Result<(), String>>,
+    },
+    /// Dial a peer again whenever its connection is gone.
+    AddBootstrap {
+        node: NodeId,
     },
     /// Publish on a topic.
     Publish {
@@ -107,7 +112,11 @@ pub(crate) struct Shared {
     topics: Mutex<BTreeSet<Topic>>,
     lives: Mutex<LivesOfNodes>,
     pub(crate) relay: Relay,
+    /// What this node has sent to other networks.
     pub(crate) uplink: Uplink,
+    /// The windows that have strides under way.
+    pub(crate) busy_windows: Arc<AtomicUsize>,
+    pub(crate) external_fault: Mutex<Option<ExternalFault>>,
     /// Whether nodes in other networks cannot reach this one.
     lacks_relay: AtomicBool,
     /// The outcome of the newest attempt at a direct connection to a peer that is reached through a relay.
@@ -152,6 +161,8 @@ impl Shared {
             lives: Mutex::default(),
             relay: Relay::new(relay),
             uplink: Uplink::default(),
+            busy_windows: Arc::default(),
+            external_fault: Mutex::default(),
             lacks_relay: AtomicBool::new(false),
             punches: Mutex::default(),
             fresh: Mutex::default(),
@@ -280,14 +291,14 @@ impl Shared {
 
     /// Opens a substream to the peer of `link`. A peer without room may close the connection at that moment. Then it is
     /// dialled again, as it has heard nothing yet of what the stream is for.
-    pub(crate) async fn open(&self, link: &Link, kind: Kind) -> Result<Opened, CallError> {
-        let mut opened = link.open(kind).await;
+    pub(crate) async fn open(&self, link: &Link, kind: Kind, lane: Lane) -> Result<Opened, CallError> {
+        let mut opened = link.open(kind, lane).await;
         for _ in 0..REOPENS_MAX {
             if !matches!(opened, Err(OpenError::Closed | OpenError::Io(_))) {
                 break;
             }
             tokio::time::sleep(REOPEN_PAUSE).await; // for the driver, to hear of the end
-            opened = self.connect(link.node).await?.open(kind).await;
+            opened = self.connect(link.node).await?.open(kind, lane).await;
         }
         opened.map_err(|e| CallError::Failed { peer: link.node, reason: e.to_string() })
     }
@@ -311,12 +322,18 @@ impl Shared {
             return;
         }
         let ours: BTreeSet<Multiaddr> = self.listen.lock().union(&self.external.lock()).cloned().collect();
+        // A peer on another machine must not have this node dial the ports of its own.
+        let is_elsewhere = source != Source::Config && self.link(node).is_some_and(|link| link.leads_outside());
         let (mut book, mut is_fresh) = (self.book(), false);
-        for address in addresses {
-            let address = without_peer(&address);
-            if !ours.contains(&address) && !address.is_empty() {
-                is_fresh |= book.add(node, address, source);
+        for address in addresses.into_iter().map(|address| without_peer(&address)) {
+            if ours.contains(&address) || address.is_empty() || is_elsewhere && is_loopback(&address) {
+                continue;
             }
+            // A ticket of release 0.5.0 names a relay only in such addresses.
+            if let Some((relay, address)) = relay_of(&address).filter(|(relay, _)| *relay != self.local) {
+                book.add(relay, address, Source::Kademlia);
+            }
+            is_fresh |= book.add(node, address, source);
         }
         drop(book);
         if is_fresh {
@@ -358,17 +375,12 @@ impl Shared {
     /// Addresses at which a relay can be dialled: those that are certain, and public ones of this machine itself. A
     /// firewall may be in front of these, but then nobody comes and asks.
     pub(crate) fn offered(&self) -> Vec<Multiaddr> {
-        let is_public = |a: &&Multiaddr| !is_relayed(a) && Reach::of(a) == Reach::Outside;
-        let certain: BTreeSet<Multiaddr> = self.external().into_iter().collect();
-        self.listen
-            .lock()
-            .iter()
-            .filter(is_public)
-            .cloned()
-            .chain(certain)
-            .collect::<BTreeSet<_>>()
-            .into_iter()
-            .collect()
+        self.own_public().into_iter().chain(self.external()).collect::<BTreeSet<_>>().into_iter().collect()
+    }
+
+    /// The public addresses of this machine itself on which this node listens.
+    pub(crate) fn own_public(&self) -> Vec<Multiaddr> {
+        self.listen.lock().iter().filter(|a| !is_relayed(a) && Reach::of(a) == Reach::Outside).cloned().collect()
     }
 
     /// Addresses at which this node can be dialled, those that reach farthest first: loopback addresses only when there
@@ -424,7 +436,8 @@ impl Shared {
     /// Notes that `peer` is not reached. One that has been here and named no address listens nowhere: it comes by itself,
     /// and nothing is wrong if it does not.
     pub(crate) fn report(&self, peer: NodeId, address: String, failure: Failure) {
-        if self.book().addresses(peer).is_empty() && self.lives().has_spoken(peer) {
+        // Other nodes' routing tables name this node, too.
+        if peer == self.local || self.book().addresses(peer).is_empty() && self.lives().has_spoken(peer) {
             return;
         }
         let mut reports = self.reports.lock();

@@ -1,7 +1,7 @@
 //! Generation streams: frames both ways on one substream.
 
 use crate::codec::{Duplex, Inbox, frame_header};
-use crate::links::{Hold, Link};
+use crate::links::{Hold, Lane, Link};
 use crate::shared::Shared;
 use crate::substreams;
 use crate::upload::{Kind, Message};
@@ -25,7 +25,7 @@ const LOCAL_BOUND: usize = 16;
 pub(crate) async fn open(shared: &Arc<Shared>, link: &Link) -> Result<FrameStream, CallError> {
     let failed = |reason: String| CallError::Failed { peer: link.node, reason };
     let permit = Arc::clone(&link.streams).acquire_owned().await.map_err(|e| failed(e.to_string()))?;
-    let opened = shared.open(link, substreams::Kind::Generate).await?;
+    let opened = shared.open(link, substreams::Kind::Generate, Lane::Main).await?;
     Ok(frames(shared, link.node, opened.stream, opened.line, Some(permit)))
 }
 

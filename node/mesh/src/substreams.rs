@@ -99,6 +99,18 @@ impl NetworkBehaviour for Behaviour {
         self.handler(connection, peer, local)
     }
 
+    /// libp2p's relay client knows only one address of the relay that it dials, which a firewall may block.
+    fn handle_pending_outbound_connection(
+        &mut self,
+        _: ConnectionId,
+        peer: Option<PeerId>,
+        _: &[Multiaddr],
+        _: Endpoint,
+    ) -> Result<Vec<Multiaddr>, ConnectionDenied> {
+        let known = peer.as_ref().and_then(node_id_of).map(|node| self.shared.book().addresses(node));
+        Ok(known.into_iter().flatten().filter(|address| !is_relayed(address)).collect())
+    }
+
     fn handle_established_outbound_connection(
         &mut self,
         connection: ConnectionId,
@@ -127,7 +139,7 @@ impl NetworkBehaviour for Behaviour {
                         since: Instant::now(),
                         remote: remote.clone(),
                         is_relayed: e.endpoint.is_relayed(),
-                        window: e.endpoint.is_relayed().then(|| calls::window(&self.shared, node)),
+                        is_bulk: false,
                         is_dialled: e.endpoint.is_dialer(),
                         crosses_nat: false,
                         served,

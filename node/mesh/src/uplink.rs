@@ -1,4 +1,4 @@
-//! The fastest that this node has sent to other networks, from which the share for relaying follows.
+//! The highest rate that was sustained, from which the share for relaying and the minimum rate of a window follow.
 
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,7 +15,7 @@ pub(crate) struct Uplink {
 }
 
 impl Uplink {
-    /// Counts bytes that were sent to another network.
+    /// Counts bytes that were sent.
     pub(crate) fn count(&self, len: usize) {
         self.sent.fetch_add(u64::try_from(len).unwrap_or(u64::MAX), Ordering::Relaxed);
     }

@@ -4,7 +4,7 @@ use crate::common::{LIMIT, Node, Over, config, start, stop, until};
 use bytes::Bytes;
 use futures::StreamExt;
 use libp2p::swarm::{SwarmEvent, dummy};
-use libp2p::{Multiaddr, SwarmBuilder, noise, tcp, yamux};
+use libp2p::{Multiaddr, SwarmBuilder, tcp, tls, yamux};
 use starling_fixtures::check_timing;
 use starling_mesh::MeshConfig;
 use starling_protocol::NodeId;
@@ -126,7 +126,7 @@ async fn a_call_reaches_a_restarted_peer_whose_former_process_connected_as_it_en
     // The former process has the peer's key, and ends before it has identified itself.
     let mut former = SwarmBuilder::with_existing_identity(config(2, Over::Tcp).identity.keypair())
         .with_tokio()
-        .with_tcp(tcp::Config::default(), noise::Config::new, yamux::Config::default)
+        .with_tcp(tcp::Config::default(), tls::Config::new, yamux::Config::default)
         .unwrap()
         .with_behaviour(|_| dummy::Behaviour)
         .unwrap()

@@ -6,4 +6,5 @@ mod common;
 mod crowd;
 mod mesh;
 mod relay;
+mod tunnel;
 mod upload;

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use libp2p::multiaddr::Protocol;
 use libp2p::swarm::SwarmEvent;
-use libp2p::{Multiaddr, SwarmBuilder, noise, relay, tcp, yamux};
+use libp2p::{Multiaddr, SwarmBuilder, noise, relay, tcp, tls, yamux};
 use starling_mesh::{MeshConfig, Relaying};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use starling_transport::Transport;
@@ -146,7 +146,7 @@ async fn who_is_no_member_gets_no_relay() {
     let relay = relay_with(Relaying::Share, Over::Tcp).await;
     let mut stranger = SwarmBuilder::with_new_identity()
         .with_tokio()
-        .with_tcp(tcp::Config::default(), noise::Config::new, yamux::Config::default)
+        .with_tcp(tcp::Config::default(), tls::Config::new, yamux::Config::default)
         .unwrap()
         .with_relay_client(noise::Config::new, yamux::Config::default)
         .unwrap()

@@ -1,4 +1,4 @@
-//! `starling init`, `ticket`, `node list`, `node drain`, `node pause`, `node resume`.
+//! `starling init`, `ticket`, `node list`, `node connect`, `node drain`, `node pause`, `node resume`.
 
 use crate::cli::TicketArgs;
 use anyhow::Context;
@@ -7,7 +7,7 @@ use starling_api::client::AdminClient;
 use starling_api::data_dir::DataDir;
 use starling_api::routes;
 use starling_api::types::members::{TicketQuery, TicketResponse};
-use starling_api::types::nodes::{NodeEntry, PauseRequest, describe_device, describe_pause};
+use starling_api::types::nodes::{ConnectRequest, NodeEntry, PauseRequest, describe_device, describe_pause};
 use starling_api::units::{parse_time, short, show_time};
 use starling_api::{BadInput, print};
 use starling_bootstrap::identity::Identity;
@@ -122,6 +122,17 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
         // Nodes that are gone come after the live ones.
         nodes.sort_by_key(|node| !node.live);
         nodes.into_iter().map(line).collect::<Vec<_>>().join("\n")
+    })
+}
+
+/// `node connect`.
+///
+/// # Errors
+/// When no node runs, or it reaches none of the addresses.
+pub async fn connect(client: &AdminClient, addresses: Vec<String>, json: bool) -> anyhow::Result<()> {
+    let connection = client.call(routes::CONNECT, &ConnectRequest { addresses }).await?;
+    print(json, &connection, || {
+        format!("connected to {} at {}; this node will dial it after a restart, too", short(&connection.peer), connection.address)
     })
 }
 

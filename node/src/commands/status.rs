@@ -232,7 +232,8 @@ fn relays(relays: &RelayStatus) -> String {
     let mbit = f64::from(u32::try_from(relays.bytes_per_s_max).unwrap_or(u32::MAX)) / 125_000.0;
     let members: Vec<String> = relays.members.iter().map(|member| short(&member.node)).collect();
     let members = if members.is_empty() { "nobody".into() } else { members.join(", ") };
-    format!("for {members}, {} so far, at most {mbit} Mbit/s", show_bytes(bytes))
+    let limit = if relays.is_at_limit { "; that limit slows their transfers, and --relay MBIT raises it" } else { "" };
+    format!("for {members}, {} so far, at most {mbit} Mbit/s{limit}", show_bytes(bytes))
 }
 
 /// The running job and those that wait for its end, else the newest one: `starling job list` has them all.
@@ -319,8 +320,10 @@ mod tests {
             members: vec![RelayedMember { node, bytes: 1 << 20 }],
             connections: 1,
             bytes_per_s_max: 500_000,
+            is_at_limit: false,
         };
         assert_eq!(relays(&relayed), "for 0a0a0a0a0a0a0a0a, 1.0 MiB so far, at most 4 Mbit/s");
+        assert!(relays(&RelayStatus { is_at_limit: true, ..relayed }).ends_with("--relay MBIT raises it"));
         assert!(rows(&Status::default()).iter().all(|(label, _)| *label != "relays"));
         let tried = |what: &str| RefusedRequest {
             from: node,

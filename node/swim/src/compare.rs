@@ -211,7 +211,7 @@ mod tests {
         }
         let target = std::iter::from_fn(|| b.next_target()).find(|(node, _)| *node == id(3)).unwrap();
         b.probed(NOW, target.0, target.1, false, 0);
-        b.expire(NOW + Duration::from_secs(60));
+        b.expire(NOW + Duration::from_secs(60), |_| Duration::ZERO);
         assert!(!b.table.is_live(id(3)));
         assert!(compare(&mut a, &mut b));
         assert!(a.table.is_live(id(3)) && a.has_doubts());

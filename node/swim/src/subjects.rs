@@ -158,7 +158,7 @@ mod tests {
             let (node, version) = swim.next_target().unwrap();
             swim.probed(NOW, node, version, false, 0);
         }
-        swim.expire(NOW + Duration::from_secs(60));
+        swim.expire(NOW + Duration::from_secs(60), |_| Duration::ZERO);
         let next = targets(swim, 4);
         assert_eq!((next.len(), next.intersection(&first).count()), (4, 0));
     }

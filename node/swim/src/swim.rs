@@ -430,8 +430,8 @@ impl Swim {
         Some(Duration::from_millis(*at_ms))
     }
 
-    /// Declares suspects dead that did not object in time.
-    pub fn expire(&mut self, now: Duration) {
+    /// Declares suspects dead that did not object in time. `grace` is the further time that a distant one has.
+    pub fn expire(&mut self, now: Duration, grace: impl Fn(NodeId) -> Duration) {
         let now_ms = millis(now);
         while let Some(Reverse((at_ms, slot))) = self.deadlines.peek().copied() {
             if at_ms > now_ms {
@@ -440,8 +440,9 @@ impl Swim {
             self.deadlines.pop();
             // A suspicion that is over needs no look, and a younger one has an entry of its own.
             let Some(suspicion) = self.suspicions.get(&slot).filter(|s| s.earliest_ms() <= at_ms) else { continue };
-            if suspicion.deadline_ms > now_ms {
-                self.deadlines.push(Reverse((suspicion.deadline_ms, slot)));
+            let deadline_ms = suspicion.deadline_ms + millis(grace(self.table.node(slot as usize)));
+            if deadline_ms > now_ms {
+                self.deadlines.push(Reverse((deadline_ms, slot)));
                 continue;
             }
             let version = self.table.row(slot as usize).version.dead();

@@ -2,6 +2,7 @@
 //! it in memory.
 
 pub mod connections;
+pub mod distance;
 
 use async_trait::async_trait;
 use bytes::Bytes;
@@ -144,6 +145,12 @@ pub trait Transport: Send + Sync + 'static {
     fn local(&self) -> NodeId;
     /// Addresses at which this node can be dialled, as multiaddr text with its peer id.
     fn addresses(&self) -> Vec<String>;
+    /// Those of the addresses that the operator set up to be reached by everybody, without the peer id.
+    fn public_addresses(&self) -> Vec<String> {
+        Vec::new()
+    }
+    /// The measured round trip to `peer`, with the queues on the way. It is zero without a connection.
+    fn round_trip(&self, peer: NodeId) -> Duration;
     /// Peers with an open connection, ascending.
     fn connected(&self) -> Vec<NodeId>;
     /// Number of peers that this node may be connected to at once.
@@ -169,9 +176,9 @@ pub trait Transport: Send + Sync + 'static {
         Vec::new()
     }
     /// Calls `peer` and waits for its answer, dialling first when need be. Calls to the local node are answered
-    /// without the network. Cancel-safe: a dropped call may or may not have been served.
+    /// without the network. A distant peer gets [more time](distance::allowance) than `limit`. Cancel-safe: a dropped call may or may not have been served.
     async fn call(&self, peer: NodeId, service: Service, body: Bytes, limit: Duration) -> Result<Bytes, CallError>;
-    /// Opens a generation stream to `peer`.
+    /// Opens a generation stream to `peer`. Its `limit` grows like that of a call.
     async fn open_generate(&self, peer: NodeId, limit: Duration) -> Result<FrameStream, CallError>;
     /// Publishes on a topic, subscribed to or not. Fire and forget; never blocks.
     fn publish(&self, topic: Topic, body: Vec<u8>);

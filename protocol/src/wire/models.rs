@@ -150,6 +150,12 @@ pub enum DialFailure {
     OtherNode,
     /// The node at the address speaks another version of the wire protocol.
     OtherVersion,
+    /// The dialling machine's proxy did not connect to the address.
+    Proxy,
+    /// The certificate of the tunnel at the address was refused.
+    Certificate,
+    /// The tunnel at the address answered with something other than a WebSocket.
+    Tunnel,
     /// A cause that only newer releases know.
     #[serde(other)]
     Newer,

@@ -6,6 +6,7 @@ use std::sync::Arc;
 /// Name and text of each, in the order in which `starling sim --list` has them.
 pub const ALL: &[(&str, &str)] = &[
     ("calm", include_str!("../../scenarios/calm.toml")),
+    ("distant-voters", include_str!("../../scenarios/distant-voters.toml")),
     ("drawn", include_str!("../../scenarios/drawn.toml")),
     ("drawn-five", include_str!("../../scenarios/drawn-five.toml")),
     ("leader-isolated", include_str!("../../scenarios/leader-isolated.toml")),

@@ -12,8 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// For each direction. An answer then takes longer than three quarters of a heartbeat.
-const DELAY: Duration = Duration::from_millis(120);
+/// For each direction. An answer then takes longer than three quarters of the test's election timeout.
+const DELAY: Duration = Duration::from_millis(200);
 /// Pieces that are on the way at once.
 const ON_THE_WAY: usize = 256;
 
@@ -56,7 +56,7 @@ async fn detour(target: SocketAddr) -> anyhow::Result<SocketAddr> {
 
 #[tokio::test]
 async fn a_line_on_which_heartbeats_come_late_is_named() -> anyhow::Result<()> {
-    let mut mesh = TestMesh::new("doctor-late")?;
+    let mut mesh = TestMesh::new("doctor-late")?.with_arguments(&["--heartbeat", "100ms", "--election-timeout", "400ms"]);
     mesh.add("near", Role::Server).await?;
     let mut ticket: Ticket = mesh[0].cli(&["ticket"]).await?.stdout.parse()?;
     for address in ticket.nodes.iter_mut().flat_map(|(_, addresses)| addresses) {
@@ -67,7 +67,6 @@ async fn a_line_on_which_heartbeats_come_late_is_named() -> anyhow::Result<()> {
     }
     let far = mesh.add_with_ticket("far", Role::Server, Some(ticket.encode()?)).await?;
     mesh.meet().await?;
-    // It brings a model whose servers do not agree on a leader in time.
     let file = Job::tiny("late", 1).write(mesh.root())?.display().to_string();
     mesh[0].cli(&["job", "submit", &file]).await?;
     finds(&mesh, far, &["link-late"]).await?;

@@ -5,7 +5,7 @@ use super::{FREE, IN_NAMESPACES, RUN_LIMIT, finds, lacks, lacks_namespaces};
 use anyhow::{Context, ensure};
 use libp2p::futures::StreamExt;
 use libp2p::swarm::SwarmEvent;
-use libp2p::{SwarmBuilder, identify, noise, tcp, yamux};
+use libp2p::{SwarmBuilder, identify, tcp, tls, yamux};
 use serde_json::{Value, json};
 use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::Ticket;
@@ -152,7 +152,7 @@ async fn a_peer_that_speaks_older_messages_is_named() -> anyhow::Result<()> {
     let speaks = format!("/starling/{}/7", network.short());
     let mut old = SwarmBuilder::with_existing_identity(key.keypair())
         .with_tokio()
-        .with_tcp(tcp::Config::default(), noise::Config::new, yamux::Config::default)?
+        .with_tcp(tcp::Config::default(), tls::Config::new, yamux::Config::default)?
         .with_behaviour(|key| identify::Behaviour::new(identify::Config::new(speaks, key.public())))?
         .build();
     old.listen_on("/ip4/127.0.0.1/tcp/0".parse()?)?;

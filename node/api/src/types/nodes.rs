@@ -38,6 +38,17 @@ pub struct Connection {
     pub address: String,
     /// Why the connection is direct or relayed.
     pub why: String,
+    /// The measured round trip in milliseconds, with the queues on the way.
+    #[serde(default)]
+    pub round_trip_ms: u64,
+}
+
+/// A member to dial.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ConnectRequest {
+    /// The member's multiaddrs, each with its `/p2p/` id at the end.
+    pub addresses: Vec<String>,
 }
 
 /// Whether a connection goes through a relay.
@@ -48,7 +59,7 @@ pub enum ConnectionKind {
     Relayed,
 }
 
-/// `relayed by 0a1b2c3d: a direct connection is being tried`.
+/// `relayed by 0a1b2c3d, 120 ms: a direct connection is being tried`.
 impl fmt::Display for Connection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let kind = match self.kind {
@@ -56,7 +67,7 @@ impl fmt::Display for Connection {
             ConnectionKind::Relayed => "relayed",
         };
         let by = self.relay.map(|relay| format!(" by {}", short(&relay))).unwrap_or_default();
-        write!(f, "{kind}{by}: {}", self.why)
+        write!(f, "{kind}{by}, {} ms: {}", self.round_trip_ms, self.why)
     }
 }
 

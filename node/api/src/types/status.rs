@@ -115,6 +115,9 @@ pub struct RelayStatus {
     pub members: Vec<RelayedMember>,
     pub connections: usize,
     pub bytes_per_s_max: u64,
+    /// Whether that limit has slowed a transfer within the last minute.
+    #[serde(default)]
+    pub is_at_limit: bool,
 }
 
 /// A member that is reached through this node.

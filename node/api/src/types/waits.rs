@@ -79,7 +79,7 @@ impl Reason {
             Self::Paused => "`starling node resume` ends the pause, unless the traffic limit causes it.",
             Self::NoModel | Self::NoJob => "`starling job submit FILE` starts a job.",
             Self::NoLeader => {
-                "Start the model's other servers again; if they are gone for good, `starling group reopen MODEL` \
+                "If servers are missing, start them again. If they are gone for good, `starling group reopen MODEL` \
                  continues without them."
             }
             Self::ServerPaused => {

@@ -129,12 +129,14 @@ impl NodeCore {
         self.has(Role::Server) && self.invitation().is_none() && !self.invited().has(self.node())
     }
 
-    /// The invitation that this node's record shows: none once every model's roster has the node.
+    /// The invitation that this node's record shows: none once every model's roster has the node, and another node has
+    /// admitted it to one of them. A node is an owner of the model that it created, whether or not others know of it.
     pub(crate) fn shown_invitation(&self) -> Option<Credential> {
         let now = (self.clock())();
         let credential = self.invitation().filter(|c| now < c.grant.grant.expires + SHOWN_AFTER)?;
         let rosters = self.authorization().rosters();
-        let is_of_use = rosters.is_empty() || rosters.values().any(|r| r.level(self.node()) == Level::Stranger);
+        let has_level = |level| rosters.values().any(|roster| roster.level(self.node()) == level);
+        let is_of_use = has_level(Level::Stranger) || !(has_level(Level::Invited) || has_level(Level::ShutOut));
         is_of_use.then(|| credential.clone())
     }
 

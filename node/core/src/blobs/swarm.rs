@@ -15,6 +15,7 @@ use starling_protocol::node_status::Slowness;
 use starling_protocol::transfer::Outcome;
 use starling_protocol::wire::{BlobCall, BlobReply, OFFER_WANTED_MAX};
 use starling_protocol::{Hash, NodeId};
+use starling_transport::distance::delay;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,6 +33,8 @@ const LANES: usize = 4;
 const WINDOW_MAX: u8 = 8;
 /// A peer is asked for more chunks at once while it sends them within this time.
 const QUICK: Duration = Duration::from_millis(500);
+/// A distant peer has so many round trips more, because its link idles for two of them between two rounds.
+const ROUND_TRIPS_OF_A_ROUND: u32 = 16;
 /// First and longest pause after an empty offer.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 const CHUNK_LIMIT: Duration = Duration::from_secs(60);
@@ -230,7 +233,8 @@ impl Download<'_> {
             return Ok(Round::NothingWanted);
         }
         let came = join_all(offered.into_iter().map(|chunk| self.fetch(peer, chunk))).await;
-        *window = if since.elapsed() < QUICK { *window + 1 } else { *window / 2 }.clamp(1, WINDOW_MAX);
+        let quick = QUICK + ROUND_TRIPS_OF_A_ROUND * delay(self.blobs.transport.round_trip(peer));
+        *window = if since.elapsed() < quick { *window + 1 } else { *window / 2 }.clamp(1, WINDOW_MAX);
         came.into_iter().try_fold(Round::Came, |round, came| Ok(if came? { round } else { Round::Failed }))
     }
 

@@ -12,6 +12,7 @@ use starling_protocol::{Hash, NodeId, Timestamp};
 use starling_storage::blobs::put_new_blobs;
 use starling_storage::files::PartialFile;
 use starling_storage::{Batch, Durability, Store, StoreError};
+use starling_transport::distance::allowance;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -135,6 +136,13 @@ pub(super) async fn fetch_chunks(
             }
             Err(BlobError::Unavailable { chunk, tried })
         }
+    }
+}
+
+impl Blobs {
+    /// The time that a call to `peer` gets for its distance.
+    pub(crate) fn allowance(&self, peer: NodeId) -> Duration {
+        allowance(self.transport.round_trip(peer))
     }
 }
 

@@ -67,7 +67,7 @@ pub(super) struct Situation {
     /// Members that must leave, since they are not invited. A voter among them that answers still
     /// counts for a quorum until its seat is given away: without it some groups could change nothing any more.
     pub(super) outcasts: BTreeSet<NodeId>,
-    /// Learners whose log is nearly the leader's.
+    /// Learners whose log is nearly the leader's, and whose replies come in time.
     pub(super) caught_up: BTreeSet<NodeId>,
     /// Members whose store is another than the one that has their seat. They are not in `live`: with the store they
     /// lost their votes, and may not vote a second time in the same term (I1).

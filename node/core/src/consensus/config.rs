@@ -13,13 +13,12 @@ const APPEND_ENTRIES_MAX: u64 = 64;
 /// Times and limits of the Raft groups. Heartbeat and the longest election timeout must be equal on all nodes.
 #[derive(Clone, Debug)]
 pub struct GroupConfig {
-    /// How often a leader without entries to send sends a heartbeat. A message must be answered within three quarters
-    /// of this time. Default 250 ms.
+    /// How often a leader without entries to send sends a heartbeat. Default 250 ms.
     pub heartbeat: Duration,
     /// Shortest of openraft's random election timeouts, for when the voters' turns made no leader. Default 1 s.
     pub election_timeout_min: Duration,
     /// Longest election timeout; also the lease: how long a leader may act without its quorum, and how long after its
-    /// last heartbeat no other is elected. Default 2 s.
+    /// last heartbeat no other is elected. Between distant members, two round trips are added. Default 2 s.
     pub election_timeout_max: Duration,
     /// Entries between two snapshots. Default 500.
     pub snapshot_after_entries: u64,
@@ -80,6 +79,13 @@ impl GroupConfig {
             election_timeout_max: election_timeout,
             ..Self::default()
         }
+    }
+
+    /// The longest round trip between a leader and its quorum. openraft takes no entry while its newest acknowledged
+    /// heartbeat is older than the election timeout.
+    #[must_use]
+    pub fn round_trip_max(&self) -> Duration {
+        self.election_timeout_max * 3 / 4
     }
 
     pub(super) fn raft(&self, model: &ModelName) -> openraft::Config {

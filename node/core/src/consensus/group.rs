@@ -50,7 +50,7 @@ pub(super) struct Group {
     pub(super) incomplete: Arc<AtomicBool>,
     /// The reason why this node must not lead, if there is one.
     pub(super) unfit: Mutex<Option<String>>,
-    /// Whether openraft was told that this node stands for election.
+    /// Whether this node stands for election.
     pub(super) stands: AtomicBool,
     /// Past leaders, and how long each led.
     pub(super) reigns: Mutex<Reigns>,

@@ -173,7 +173,8 @@ impl Groups {
                 sleep(self.config.heartbeat / 20).await;
             }
         };
-        let _too_late = timeout(self.config.heartbeat, confirmed).await;
+        let delay = self.group(model).map(|group| self.delay_of_voters(&group)).unwrap_or_default();
+        let _too_late = timeout(self.config.heartbeat + delay, confirmed).await;
     }
 
     fn successor_within(&self, lag: u64, model: &ModelName, occasion: Occasion<'_>) -> Option<NodeId> {

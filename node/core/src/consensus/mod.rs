@@ -17,6 +17,7 @@ mod complete;
 mod config;
 mod consumed;
 mod disk;
+mod distance;
 mod errors;
 mod gate;
 mod group;

@@ -81,7 +81,7 @@ impl Groups {
         let near = |matched: &u64| matched.saturating_add(LAG_ENTRIES_MAX) >= last;
         let caught_up = m.replication.iter().flatten();
         let caught_up = caught_up.filter(|(_, id)| id.as_ref().is_some_and(|id| near(&id.index)));
-        s.caught_up = caught_up.map(|(n, _)| *n).collect();
+        s.caught_up = caught_up.map(|(n, _)| *n).filter(|n| self.is_near_enough(*n)).collect();
         s.better = self.better_than_self(group, &known);
         Some(s)
     }

@@ -2,8 +2,9 @@
 
 use crate::access::permissions::Action;
 use openraft::ReadPolicy;
-use openraft::errors::{ClientWriteError, LinearizableReadError, RaftError};
+use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, RaftError};
 use openraft::impls::ProgressResponder;
+use openraft::raft::linearizable_read::LinearizerOption;
 use starling_protocol::codec::Verbatim;
 use starling_protocol::control::{Applied, ControlEntry};
 use starling_protocol::pin;
@@ -11,7 +12,7 @@ use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::{RosterError, SignedDecision};
 use starling_protocol::wire::{self, LeaderReply};
 use starling_protocol::{ModelName, NodeId, Term};
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::errors::{ProposalRefusal, ProposeError, ReadError};
 use super::group::Group;
@@ -190,15 +191,26 @@ impl Groups {
         }
         let began = Instant::now();
         let unknown = |reason: String| ProposeError::Unknown { after: began.elapsed(), reason };
-        let (responder, done) = ProgressResponder::complete_only();
-        let mut request = group.raft.write(LogPayload(entry)).responder(responder);
-        // I6: a leader that was deposed after it made the entry may lead again in a later term. openraft appends only
-        // in the term that is asked for, so the old entry is refused and not logged under the new term.
-        if let Some(term) = term {
-            request = request.with_leader(term.0);
-        }
-        request.await.map_err(|fatal| unknown(fatal.to_string()))?;
-        match done.await.map_err(|_dropped| unknown("the group stopped".into()))? {
+        let outcome = loop {
+            let (responder, done) = ProgressResponder::complete_only();
+            let mut request = group.raft.write(LogPayload(entry.clone())).responder(responder);
+            // I6: a leader that was deposed after it made the entry may lead again in a later term. openraft appends
+            // only in the term that is asked for, so the old entry is refused and not logged under the new term.
+            if let Some(term) = term {
+                request = request.with_leader(term.0);
+            }
+            request.await.map_err(|fatal| unknown(fatal.to_string()))?;
+            match done.await.map_err(|_dropped| unknown("the group stopped".into()))? {
+                // openraft's lease does not grow with the distance, so it lapses between two acknowledgements.
+                Err(ClientWriteError::ForwardToLeader(forward))
+                    if forward.reason == ForwardReason::LeaseExpired && group.leadership.get().is_self =>
+                {
+                    sleep(self.config.heartbeat / 10).await;
+                }
+                outcome => break outcome,
+            }
+        };
+        match outcome {
             Ok(response) => Ok(response.data),
             Err(ClientWriteError::ForwardToLeader(forward)) => match forward.leader_id {
                 None if group.leadership.get().wait.is_some() => Err(ProposeError::NoQuorum(self.why_no_quorum(group))),
@@ -221,7 +233,8 @@ impl Groups {
         // or it would train a second successor to the same version (I2).
         let logged = group.metrics().last_log_index;
         let limit = self.config.propose_timeout;
-        match timeout(limit, group.raft.ensure_linearizable(ReadPolicy::ReadIndex)).await {
+        let by_quorum = LinearizerOption::from(ReadPolicy::ReadIndex).with_wait_timeout(self.lease(&group));
+        match timeout(limit, group.raft.ensure_linearizable(by_quorum)).await {
             Ok(Ok(_)) => {
                 let applied = group.raft.wait(Some(limit)).applied_index_at_least(logged, "all that was logged").await;
                 applied.map(drop).map_err(|_late| ReadError::NoQuorum(self.why_no_quorum(&group)))

@@ -52,7 +52,9 @@ impl Groups {
         let missing: Vec<_> = voters.difference(&live).map(|n| format!("{}{}", n.short(), lost(n))).collect();
         let (alive, needed) = (voters.len() - missing.len(), voters.len() / 2 + 1);
         let missing = if missing.is_empty() { String::new() } else { format!("; missing: {}", missing.join(", ")) };
-        format!("group of {}: {alive} of {} voters are alive, {needed} must answer{missing}", group.model, voters.len())
+        let distant = self.why_too_distant(group).map(|why| format!("; {why}")).unwrap_or_default();
+        let (model, voters) = (&group.model, voters.len());
+        format!("group of {model}: {alive} of {voters} voters are alive, {needed} must answer{missing}{distant}")
     }
 
     /// Keeps [`LeaderView`] up to date for as long as the group runs.
@@ -63,10 +65,12 @@ impl Groups {
         // The newest term whose leader was heard, and when this node last asked for votes after it.
         let mut led = Term(0);
         let mut stood = Instant::now();
+        // Whether openraft stands for election by its own timeouts.
+        let mut has_own_timer = !self.config.witness;
         loop {
             let now = Instant::now();
             // `is_self` must fall when the lease ends, because another node may be elected right after.
-            let lease_ends = group.leadership.get().quorum_acked_at.map(|at| at + self.config.election_timeout_max);
+            let lease_ends = group.leadership.get().quorum_acked_at.map(|at| at + self.lease(&group));
             let stands = self.stands_at(&group, led, stood);
             let next = lease_ends.into_iter().chain(stands).filter(|at| *at > now).min();
             let next = next.map_or(tick, |at| tick.min(at - now));
@@ -103,7 +107,14 @@ impl Groups {
             }
             group.reigns.lock().note(self.started.elapsed(), view.leader, group.state.get().version);
             group.publish(view);
-            if self.stands_at(&group, led, stood).is_some_and(|at| at <= now) {
+            let stands = self.stands_at(&group, led, stood);
+            // Between distant voters, openraft's random timeouts lie too close together, and split the votes.
+            let has_turn = stands.is_some() && !self.delay_of_voters(&group).is_zero();
+            let needs_timer = group.stands.load(Ordering::Relaxed) && !has_turn;
+            if std::mem::replace(&mut has_own_timer, needs_timer) != needs_timer {
+                group.raft.runtime_config().elect(needs_timer);
+            }
+            if stands.is_some_and(|at| at <= now) {
                 stood = now;
                 tracing::debug!(model = %group.model, term = led.0, "no leader is heard: this node asks for votes");
                 let _stopped = group.raft.trigger().elect(true).await;
@@ -135,14 +146,13 @@ impl Groups {
         } else if self.is_too_small(self.node, group) {
             Some(TOO_SMALL.to_owned())
         } else {
-            self.store.failing().map(|why| format!("its disk does not take writes: {why}"))
+            let failing = self.store.failing().map(|why| format!("its disk does not take writes: {why}"));
+            failing.or_else(|| self.why_too_distant(group))
         };
         let before = std::mem::replace(&mut *group.unfit.lock(), unfit.clone());
         // A node that is to give the model up goes on leading until it has handed over, and does not stand again.
         let stands = unfit.is_none() && !self.gives_up_lead(group);
-        if group.stands.swap(stands, Ordering::Relaxed) != stands {
-            group.raft.runtime_config().elect(stands);
-        }
+        group.stands.store(stands, Ordering::Relaxed);
         if before != unfit {
             match unfit {
                 Some(why) => tracing::warn!(model = %group.model, why, "this node does not stand for election"),
@@ -168,11 +178,12 @@ impl Groups {
         let turn = u32::try_from(order.iter().position(|n| *n == self.node)?).ok()?;
         let turns = u32::try_from(order.len()).ok()?;
         // The last heartbeat did not reach all at the same time.
-        let first = (*group.heard.lock())? + self.config.election_timeout_max + self.config.heartbeat / 4;
-        // Half a heartbeat is enough for a round on links for which the heartbeat was chosen.
-        let pause = self.config.heartbeat / 2;
+        let first = (*group.heard.lock())? + self.lease(group) + self.config.heartbeat / 4;
+        // The pre-vote of one member and its request for votes must arrive before the next one stands.
+        let delay = self.delay_of_voters(group);
+        let pause = self.config.heartbeat / 2 + 2 * delay;
         let rounds = (0..).map(|round| first + pause * (turn + round * turns));
-        let over = first + self.config.election_timeout_min;
+        let over = first + self.config.election_timeout_min + 4 * delay * turns;
         rounds.take_while(|at| *at < over).find(|at| *at > stood)
     }
 
@@ -216,7 +227,7 @@ impl Groups {
     /// The leader as the group's metrics and the lease show it at `now`.
     fn look(&self, group: &Group, now: Instant) -> LeaderView {
         let m = group.metrics();
-        let lease = self.config.election_timeout_max;
+        let lease = self.lease(group);
         let term = Term(m.current_term);
         if m.state == ServerState::Leader && m.current_leader == Some(self.node) {
             // A sole voter is its own quorum; openraft notes that only when it has something to send.

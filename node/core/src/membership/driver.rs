@@ -10,6 +10,7 @@ use starling_protocol::NodeId;
 use starling_protocol::codec::encode;
 use starling_protocol::wire::{Gossip, Topic};
 use starling_swim::{Frame, News, Relayed, Swim, Version};
+use starling_transport::distance::allowance;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use tokio_util::sync::CancellationToken;
@@ -30,6 +31,8 @@ pub(super) const PIGGYBACK_CLAIMS: usize = 30;
 const CALLS_MAX: usize = 64;
 /// Limit of such a call.
 const CALL_LIMIT: Duration = Duration::from_secs(2);
+/// The further time for others to probe a member whose distance is unknown, because there is no connection to it.
+const UNKNOWN_DISTANCE: Duration = Duration::from_millis(1200);
 /// Members asked to probe one that did not answer (SWIM's k).
 const RELAYS: usize = 3;
 /// Doubted members probed at once, besides the one whose turn it is.
@@ -133,7 +136,7 @@ impl Driver {
         let now = Instant::now();
         let (live, unrecorded) = {
             let mut swim = inner.swim.lock();
-            swim.expire(inner.elapsed());
+            swim.expire(inner.elapsed(), |suspect| inner.allowance(suspect));
             inner.report_events(&mut swim);
             (swim.table.live(), swim.table.unrecorded())
         };
@@ -306,14 +309,17 @@ impl Driver {
 /// Probes a member: directly, then through others.
 async fn probe(inner: Arc<Inner>, target: NodeId, version: Version, limit: Duration, period: Duration) {
     let started = Instant::now();
+    let allowance = inner.allowance(target);
     let mut answered = inner.ping(target, limit).await;
     let mut silent = 0;
     if !answered {
-        if started.elapsed() > limit + limit / 2 {
+        if started.elapsed() > limit + limit / 2 + allowance.max(inner.allowance(target)) {
             inner.swim.lock().note_slow(); // not even this node's own timer came in time
             return;
         }
-        (answered, silent) = ask_others(&inner, target, started + period).await;
+        // The direct probe has had one allowance, and the others need theirs.
+        let further = if inner.transport.0.is_connected(target) { 2 * allowance } else { UNKNOWN_DISTANCE };
+        (answered, silent) = ask_others(&inner, target, started + period + further).await;
     }
     let mut swim = inner.swim.lock();
     swim.probed(inner.elapsed(), target, version, answered, silent);
@@ -337,7 +343,8 @@ async fn ask_others(inner: &Arc<Inner>, target: NodeId, until: Instant) -> (bool
         let frame = Frame::PingFor { target, news: news.clone() };
         inner.request::<Relayed>(*relay, &frame, left).await.map(|answer| (*relay, answer))
     });
-    let Ok(answers) = timeout_at(until, join_all(calls)).await else { return (false, 0) };
+    let farthest = relays.iter().map(|(relay, _)| inner.allowance(*relay)).max().unwrap_or_default();
+    let Ok(answers) = timeout_at(until + farthest, join_all(calls)).await else { return (false, 0) };
     let (mut answered, mut silent) = (false, 0);
     for answer in answers {
         match answer {
@@ -364,6 +371,10 @@ impl Inner {
             near.extend(next.filter(|n| *n != except && swim.table.is_live(*n) && !near.contains(n)));
         }
         if near.is_empty() { drawn } else { near }
+    }
+
+    fn allowance(&self, peer: NodeId) -> Duration {
+        allowance(self.transport.0.round_trip(peer))
     }
 
     pub(super) async fn ping(&self, target: NodeId, limit: Duration) -> bool {

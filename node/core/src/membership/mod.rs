@@ -61,7 +61,7 @@ const SUBJECTS_SHARE: usize = 4;
 /// One member accuses a dead one, and two confirm it.
 const SUBJECTS_MIN: usize = 3;
 
-/// How fast the mesh notices. The defaults are for a local network of any size.
+/// How fast the mesh notices. A distant member gets more time, by its measured round trip.
 #[derive(Clone, Debug)]
 pub struct MembershipConfig {
     /// Time in which one member is probed; default 500 ms.

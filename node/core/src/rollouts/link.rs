@@ -13,6 +13,7 @@ use starling_protocol::codec::encode;
 use starling_protocol::rollout::ROLLOUT_LEN_BYTES_MAX;
 use starling_protocol::wire::{RolloutCall, Service};
 use starling_transport::SharedTransport;
+use starling_transport::distance::delay;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -98,7 +99,7 @@ impl Link {
             let (started, mut reply) = (Instant::now(), pin!(send(self.limit())));
             let early = timeout(CALL_LIMIT, &mut reply).await;
             if !matches!(early, Ok(Err(_))) {
-                self.resize(started.elapsed());
+                self.resize(started.elapsed().saturating_sub(delay(self.transport.round_trip(holder))));
             }
             // A holder that lives and does not answer must not keep the others from the link.
             drop(in_window);
@@ -132,7 +133,7 @@ impl Link {
         }
     }
 
-    /// Follows the time that a call in the window took. A window that was not used tells nothing of a larger one.
+    /// Follows the time that a call in the window took beyond its round trip. A window that was not used tells nothing of a larger one.
     fn resize(&self, took: Duration) {
         self.change(|load| {
             if took > SLOW {

@@ -4,6 +4,7 @@ mod agreement;
 mod branches;
 mod chaos;
 mod disk;
+mod distance;
 mod long_jobs;
 mod meetings;
 mod members;

@@ -1,17 +1,15 @@
-//! Admin routes about people: tickets, who may do what, and owners' decisions.
+//! Admin routes about people: who may do what, and owners' decisions.
 
 use crate::error::AdminError;
 use crate::node::Node;
-use crate::{proposal, reach};
+use crate::proposal;
 use futures::future::join_all;
 use starling_api::types::members::{
-    Invitation, MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest,
-    ModelMembers, TicketQuery, TicketResponse,
+    MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest,
+    ModelMembers,
 };
-use starling_api::types::nodes::Reach;
 use starling_api::types::status::RefusedRequest;
-use starling_bootstrap::ticket::{TICKET_NODES_MAX, Ticket};
-use starling_bootstrap::{Identity, Invite};
+use starling_bootstrap::Identity;
 use starling_core::access::members::DecideError;
 use starling_core::models::LeaderError;
 use starling_protocol::roster::{Change, Level, MEMBERS_MAX, Roster, RosterError, Whom};
@@ -19,65 +17,9 @@ use starling_protocol::signed::Signer;
 use starling_protocol::{GrantId, ModelName, NodeId, Timestamp};
 use std::collections::BTreeSet;
 use std::sync::Arc;
-use std::time::Duration;
 
-/// A mesh's name in tickets, for people.
-const MESH_NAME: &str = "starling";
-/// An invitation's usual length in milliseconds, a day, and its longest, a year.
-const INVITE_MS: u64 = 86_400_000;
-const INVITE_MS_MAX: u64 = 366 * INVITE_MS;
-/// Nodes that usually may come by one invitation.
-const INVITE_USES: u32 = 10;
 /// Most strangers that an answer names.
 const STRANGERS_NAMED: usize = 64;
-
-/// The invitation that `node` gives.
-fn invite(node: &Node, query: &TicketQuery) -> Result<Invite, AdminError> {
-    let (length, uses) = (query.for_ms.unwrap_or(INVITE_MS), query.uses.unwrap_or(INVITE_USES));
-    if !(1..=INVITE_MS_MAX).contains(&length) {
-        return Err(AdminError::bad(format!("field `for_ms`: expected 1 to {INVITE_MS_MAX}, got {length}")));
-    }
-    if uses == 0 || uses as usize > MEMBERS_MAX {
-        return Err(AdminError::bad(format!("field `uses`: expected 1 to {MEMBERS_MAX}, got {uses}")));
-    }
-    let expires = (node.core.clock())() + Duration::from_millis(length);
-    Ok(Invite::new(&**node.core.signer(), uses, expires))
-}
-
-/// `GET /ticket`: an invitation if this node may give one and is not asked for a stranger's ticket.
-pub(super) fn ticket(node: &Node, asked: &TicketQuery) -> Result<TicketResponse, AdminError> {
-    let (core, reach) = (&node.core, reach::of(&node.mesh));
-    // Before any model is known, those have a say whose word this node's own ticket brought, and whom they invited.
-    let believed = core.authorization().trusted(usize::MAX);
-    let may_invite = believed.as_ref().is_none_or(|believed| believed.contains(&core.node()));
-    if !may_invite && (asked.for_ms.is_some() || asked.uses.is_some()) {
-        let why = "this node is not authorized, so it cannot invite: ask an invited node for a `starling ticket`";
-        return Err(AdminError::conflict(why));
-    }
-    let invite = (may_invite && !asked.strangers).then(|| invite(node, asked)).transpose()?;
-    let this_node = may_invite.then(|| core.node());
-    let others = core.authorization().trusted(TICKET_NODES_MAX).into_iter().flatten().filter(|n| Some(*n) != this_node);
-    let given = invite.as_ref().map(|invite| {
-        let grant = &invite.grant.grant;
-        Invitation { grant: grant.id(), uses: grant.uses, expires: grant.expires }
-    });
-    let ticket = Ticket {
-        mesh: MESH_NAME.into(),
-        network: node.network,
-        nodes: vec![(core.node(), core.transport().addresses())],
-        expires_ms: None,
-        trusted: this_node.into_iter().chain(others).take(TICKET_NODES_MAX).collect(),
-        invite,
-    };
-    Ok(TicketResponse {
-        ticket: ticket.encode().map_err(AdminError::failed)?,
-        invites: given,
-        may_invite,
-        only_here: reach == Reach::Machine,
-        reach,
-        warning: reach::warning_of_ticket(reach),
-    })
-}
 
 /// `GET /members`: who may do what, for each model.
 pub(super) fn list(node: &Node, query: MembersQuery) -> Result<MemberList, AdminError> {

@@ -1,6 +1,7 @@
 //! The handlers of the control routes, behind the admin token. [`starling_api::routes`] declares the routes.
 
 mod agents;
+pub(crate) mod connect;
 mod episode_export;
 mod export;
 mod export_gguf;
@@ -15,6 +16,7 @@ mod router;
 pub(crate) mod status;
 mod store;
 mod thanks;
+mod tickets;
 mod trained;
 mod versions;
 
@@ -47,7 +49,8 @@ pub(crate) fn routes() -> Routes<Node> {
     Routes::new()
         .add(routes::STATUS, async |node, (), ()| Ok(status::status(&node, Quotes::Shown)))
         .add(routes::NODES, async |node, (), ()| Ok(status::nodes(&node)))
-        .add(routes::TICKET, async |node, (), query| members::ticket(&node, &query))
+        .add(routes::TICKET, async |node, (), query| tickets::ticket(&node, &query))
+        .add(routes::CONNECT, |node, (), request| to_the_end(connect::connect(node, request)))
         .add(routes::MEMBERS, async |node, (), query| members::list(&node, query))
         .add(routes::CHANGE_MEMBERS, |node, (), request| to_the_end(members::change(node, request)))
         .add(routes::JOBS, async |node, (), query| Ok(jobs::query(&node, query).await))

@@ -39,6 +39,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     doing.extend(node.pauses.ending(node.runner.as_ref()));
     doing.extend(waits.iter().filter(|wait| wait.is_in_doing).map(|wait| wait.text(quotes).to_owned()));
     doing.extend(waits::invitation::standing(node).1);
+    doing.extend(node.mesh.external_fault().map(|fault| fault.to_string()));
     let is_only = core.membership().live_count() <= 1 && core.missed().is_empty();
     doing.extend(is_only.then(|| "this is the mesh's only node".to_owned()));
 

@@ -18,9 +18,9 @@ pub struct RunArgs {
     #[arg(long, value_name = "MULTIADDR")]
     pub listen: Vec<String>,
     /// The node's public address, if that is not an address of this machine, as with port forwarding or in a cloud.
-    /// Either HOST:PORT, such as home.example.org:4001, or a multiaddr. Can be repeated. Without --listen, the node
-    /// listens on the port of the first address.
-    #[arg(long, value_name = "HOST:PORT|MULTIADDR")]
+    /// Either HOST:PORT, such as home.example.org:4001, the https:// URL of a tunnel, or a multiaddr. Can be repeated.
+    /// Without --listen, the node listens on the port of the first address.
+    #[arg(long, value_name = "HOST:PORT|URL|MULTIADDR")]
     pub external: Vec<String>,
     /// Bandwidth limit in Mbit/s for relaying traffic to unreachable members, or off. The node relays only once it is
     /// publicly reachable. Default: a quarter of its highest upload rate so far, and at least 4.
@@ -77,12 +77,11 @@ pub struct RunArgs {
     /// evaluations, are deleted this long after their episode, once they are of no use.
     #[arg(long, default_value = "1d", value_name = "TIME")]
     pub rollouts_kept: String,
-    /// The optimizer leader's heartbeat interval. A round trip between two servers must take at most three quarters of
-    /// it. Must be the same on all nodes.
+    /// The optimizer leader's heartbeat interval. Must be the same on all nodes.
     #[arg(long, default_value = "250ms", value_name = "TIME")]
     pub heartbeat: String,
-    /// How long a leader may be silent before a new one can be elected. Must be at least four heartbeats, and the same
-    /// on all nodes.
+    /// How long a leader may be silent before a new one can be elected. A round trip between two servers may take up
+    /// to three quarters of it. Must be at least four heartbeats, and the same on all nodes.
     #[arg(long, default_value = "2s", value_name = "TIME")]
     pub election_timeout: String,
     /// How long a majority of a model's voters must be unreachable before this node agrees to continue without them in

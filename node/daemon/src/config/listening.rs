@@ -2,11 +2,12 @@
 //! valid.
 
 use crate::config::external::External;
-use anyhow::Context;
+use anyhow::{Context, anyhow};
 use libp2p::Multiaddr;
 use libp2p::multiaddr::Protocol;
+use starling_api::BadInput;
 use starling_api::data_dir::DataDir;
-use starling_mesh::{Mesh, MeshConfig, MeshError, is_loopback, is_relayed};
+use starling_mesh::{Mesh, MeshConfig, MeshError, is_loopback, is_relayed, is_tcp, is_tunnelled};
 use starling_protocol::NodeId;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, TcpListener, ToSocketAddrs, UdpSocket};
 use std::sync::Arc;
@@ -59,6 +60,11 @@ pub async fn start(
     external: &[External],
     mut config: MeshConfig,
 ) -> anyhow::Result<Arc<Mesh>> {
+    if external.iter().any(External::is_tunnel) && !asked.iter().any(is_tunnelled) {
+        return Err(BadInput::wrap(anyhow!(
+            "--external names a tunnel, which needs a WebSocket to forward to: add --listen /ip4/127.0.0.1/tcp/4002/ws"
+        )));
+    }
     match (asked, external.first()) {
         ([], None) => return start_where_it_was(data, config).await,
         ([], Some(first)) => config.listen = everywhere(first.port()),
@@ -170,10 +176,6 @@ fn host_of(address: &Multiaddr) -> Option<IpAddr> {
 
 fn is_any_host(address: &Multiaddr) -> bool {
     host_of(address).is_some_and(|ip| ip.is_unspecified())
-}
-
-fn is_tcp(address: &Multiaddr) -> bool {
-    address.iter().any(|part| matches!(part, Protocol::Tcp(_)))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::net::{IpAddr, SocketAddr};
 
 /// Fields with texts of episodes, output of agents, and addresses.
-const HIDDEN: [&str; 14] = [
+const HIDDEN: [&str; 15] = [
     "address",
     "addresses",
     "cause",
@@ -17,6 +17,7 @@ const HIDDEN: [&str; 14] = [
     "messages",
     "newest_failure",
     "output",
+    "public_addresses",
     "relay",
     "texts",
     "timelines",

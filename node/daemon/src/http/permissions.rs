@@ -53,6 +53,7 @@ const RULES: &[Rule] = &[
         routes: &[
             "GET /starling/v1/ticket",
             "POST /starling/v1/members",
+            "POST /starling/v1/connect",
             "GET /starling/v1/drain",
             "POST /starling/v1/drain",
             "GET /starling/v1/pause",

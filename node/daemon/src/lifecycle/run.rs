@@ -23,7 +23,7 @@ use crate::serving::judge;
 use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::model_loading::{Arrivals, Stage};
 use crate::serving::source::StoredSource;
-use crate::{admin, dashboard, http, progress, waits};
+use crate::{admin, dashboard, http, progress, reach, waits};
 use anyhow::{Context, anyhow};
 use futures::future::OptionFuture;
 use libp2p::Multiaddr;
@@ -44,7 +44,7 @@ use starling_core::{CoreConfig, Dispatch, NodeCore, watch};
 use starling_gateway::{Gateway, GatewayConfig, agentjet};
 use starling_machine::remedy;
 use starling_machine::shutdown::{Signals, stdin_closed};
-use starling_mesh::{Mesh, MeshConfig};
+use starling_mesh::{Mesh, MeshConfig, Proxies};
 use starling_protocol::record::{NodeRecord, Pause, Role};
 use starling_protocol::words::and_time_left;
 use starling_protocol::{ModelName, NodeId};
@@ -153,7 +153,14 @@ async fn start(
     config.relay = settings.relay;
     config.ask_router = settings.port_mapping;
     config.upload = settings.upload;
+    config.proxies = Proxies::of_this_machine();
+    // A witness exists to be dialled, whereas a server may be a desktop that happens to have a public address.
+    config.is_public = !settings.listen.is_empty() || settings.roles == [Role::Witness];
     config.bootstrap = bootstrap_list(&planned.nodes)?;
+    for address in data.dialled()? {
+        let (member, address) = admin::connect::member_at(&address)?;
+        config.bootstrap.push((member, vec![address]));
+    }
     if let Some(listen) = listening::beyond_loopback(&config.bootstrap) {
         config.listen = listen;
     }
@@ -233,6 +240,7 @@ async fn start(
     let bundles = bundles.context("cannot make the directory for deployed agents")?.map(Arc::new);
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {
+        data: data.clone(),
         job_progress: Arc::default(),
         tokenizing: Arc::default(),
         core: core.clone(),
@@ -294,6 +302,7 @@ async fn start(
     let watch = progress::watch(node.clone(), data.clone(), settings.notify.stall_after, last_look.clone());
     let notifications = Some((last_look, tokio::spawn(watch))).filter(|_| node.notifier.has_targets());
     tokio::spawn(tell_standing(node.clone(), shutdown.clone()));
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(reach::log_if_stranded(node.clone())));
     tokio::spawn(remember_peers(data.clone(), mesh_file, node.clone(), shutdown.clone()));
     let agents = runner.map(|runner| {
         let host = Arc::new(GatewayHost {

@@ -163,6 +163,12 @@ impl<T: Transport> Transport for Counted<Arc<T>> {
     fn addresses(&self) -> Vec<String> {
         self.inner.addresses()
     }
+    fn public_addresses(&self) -> Vec<String> {
+        self.inner.public_addresses()
+    }
+    fn round_trip(&self, peer: NodeId) -> Duration {
+        self.inner.round_trip(peer)
+    }
     fn connected(&self) -> Vec<NodeId> {
         self.inner.connected()
     }

@@ -250,6 +250,7 @@ fn missed(node: &Node) -> Vec<DetectedWait> {
     let mut found: Vec<DetectedWait> = found.collect();
     if is_cut_off {
         found.push(DetectedWait::new(reason, "", "no other node of the mesh is reachable"));
+        found.extend(reach::why_stranded(node).map(|why| DetectedWait::new(reason, "private", why)));
     }
     found
 }

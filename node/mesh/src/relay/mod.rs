@@ -74,6 +74,8 @@ pub struct RelayReport {
     /// Connections that go through this node now.
     pub circuits: usize,
     pub bytes_per_s_max: u64,
+    /// Whether that limit has slowed a transfer within the last minute.
+    pub is_at_limit: bool,
 }
 
 /// The relay of this node.
@@ -115,6 +117,11 @@ impl Relay {
 
     pub(crate) fn set_invited(&self, is_invited: IsInvited) {
         *self.is_invited.lock() = is_invited;
+    }
+
+    pub(crate) fn is_invited(&self, node: NodeId) -> bool {
+        let is_invited = Arc::clone(&self.is_invited.lock());
+        is_invited(node)
     }
 
     /// Notes that `node` waits for calls on `connection`; `false` if there is no room for it.
@@ -179,7 +186,8 @@ impl Relay {
     pub(crate) fn report(&self) -> Option<RelayReport> {
         let state = self.lock();
         let members = state.members.iter().map(|(node, (_, bytes))| (*node, bytes.load(Ordering::Relaxed))).collect();
-        let report = RelayReport { members, circuits: state.circuits.len(), bytes_per_s_max: self.pace.bytes_per_s() };
+        let (bytes_per_s_max, is_at_limit) = (self.pace.bytes_per_s(), self.pace.is_at_limit());
+        let report = RelayReport { members, circuits: state.circuits.len(), bytes_per_s_max, is_at_limit };
         (self.is_open() || report.circuits > 0).then_some(report)
     }
 

@@ -12,12 +12,17 @@ const SMALL_LEN_BYTES: usize = 2 << 10;
 /// Small pieces wait too when they alone are more than the rate.
 const DEBT_MAX: Duration = Duration::from_millis(500);
 
+/// The status says for so long that the rate has held a transfer back.
+const LIMIT_SHOWN_FOR: Duration = Duration::from_mins(1);
+
 /// Spaces out pieces of data, so that they keep to a rate.
 #[derive(Debug)]
 pub(super) struct Pace {
     bytes_per_s: AtomicU64,
     /// The time at which all that was let through will have been sent at the rate.
     sent_at: Mutex<Option<Instant>>,
+    /// The last time that a long piece had to wait.
+    waited_at: Mutex<Option<Instant>>,
     /// Long pieces wait in a queue, so that all circuits have the same share.
     turn: tokio::sync::Mutex<()>,
 }
@@ -27,6 +32,7 @@ impl Pace {
         Self {
             bytes_per_s: AtomicU64::new(bytes_per_s),
             sent_at: Mutex::default(),
+            waited_at: Mutex::default(),
             turn: tokio::sync::Mutex::default(),
         }
     }
@@ -49,7 +55,15 @@ impl Pace {
             return sleep_until(free).await;
         }
         let _turn = self.turn.lock().await;
-        sleep_until(self.count(len)).await;
+        let (leaves_at, now) = (self.count(len), Instant::now());
+        if leaves_at > now {
+            *self.waited_at.lock() = Some(now);
+        }
+        sleep_until(leaves_at).await;
+    }
+
+    pub(super) fn is_at_limit(&self) -> bool {
+        self.waited_at.lock().is_some_and(|at| at.elapsed() < LIMIT_SHOWN_FOR)
     }
 
     /// Counts `len` bytes, and returns when they may leave.

@@ -51,6 +51,8 @@ pub(crate) enum Fault {
     Flap { node: usize, times: u32, period: Duration },
     /// All nodes lose this share of the packets that they send.
     Loss { percent: u32, time: Duration },
+    /// One node's uplink becomes slow and long, with a long queue.
+    Distance { node: usize, delay: Duration, time: Duration },
     /// A volunteer leaves for good: drained and stopped, or killed.
     Leave { node: usize, drained: bool },
     /// A new volunteer joins.
@@ -88,10 +90,11 @@ enum Kind {
     Bridge,
     Flap,
     Loss,
+    Distance,
 }
 
 /// How often each kind is drawn, and whether it cuts links.
-const KINDS: [(Kind, u32, bool); 16] = [
+const KINDS: [(Kind, u32, bool); 17] = [
     (Kind::KillOne, 16, false),
     (Kind::KillServers, 6, false),
     (Kind::KillServerAndClient, 4, false),
@@ -108,6 +111,7 @@ const KINDS: [(Kind, u32, bool); 16] = [
     (Kind::Bridge, 5, true),
     (Kind::Flap, 5, true),
     (Kind::Loss, 4, true),
+    (Kind::Distance, 8, true),
 ];
 
 impl Fault {
@@ -156,6 +160,10 @@ impl Fault {
                 Self::Flap { node: any(rng, scene), times: rng.random_range(3..=8), period: seconds(rng, 1, 5) }
             }
             Kind::Loss => Self::Loss { percent: rng.random_range(5..=25), time },
+            Kind::Distance => {
+                let node = if rng.random_bool(0.5) { leader } else { any(rng, scene) };
+                Self::Distance { node, delay: Duration::from_millis(rng.random_range(100..=900)), time }
+            }
         }
     }
 
@@ -239,7 +247,7 @@ mod tests {
         kinds.dedup();
         kinds.sort_by_key(|k| format!("{k:?}"));
         kinds.dedup();
-        assert_eq!(kinds.len(), 11, "all kinds of faults: {faults:?}");
+        assert_eq!(kinds.len(), 12, "all kinds of faults: {faults:?}");
         for fault in &faults {
             let ended = match fault {
                 Fault::Kill { nodes, .. } | Fault::Night { evening: nodes, .. } => nodes.clone(),
@@ -255,6 +263,7 @@ mod tests {
     fn nothing_is_cut_where_nothing_can_be() {
         let cuts = |f: &Fault| {
             matches!(f, Fault::Split { .. } | Fault::OneWay { .. } | Fault::Flap { .. } | Fault::Loss { .. })
+                || matches!(f, Fault::Distance { .. })
         };
         assert!(!drawn(1, &scene(false)).iter().any(cuts));
         assert!(drawn(1, &scene(true)).iter().any(cuts));

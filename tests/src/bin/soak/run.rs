@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
-use starling_tests::{Network, Role, Seed, StoresReport, TestMesh, TestNode, agent_binary};
+use starling_tests::{Network, Role, Seed, Shape, StoresReport, TestMesh, TestNode, agent_binary};
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -25,6 +25,9 @@ const AGENT_PAUSE_S: f64 = 0.2;
 const PLAY_PAUSE: Duration = Duration::from_secs(3);
 /// Every node has the uplink of a home, in Mbit/s.
 const UPLOAD: &str = "10";
+/// The queue of every uplink, and the rate of one that a fault has made distant.
+const QUEUE: Duration = Duration::from_millis(500);
+const SLOW_UPLINK_MBIT: f64 = 5.0;
 /// Consumed rollouts are deleted early, so that the soak covers deletion, too.
 const ROLLOUTS_KEPT: &str = "10m";
 const STORE_QUOTA: &str = "3GiB";
@@ -92,7 +95,9 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<()> {
         "cpu",
     ]);
     if why_not.is_none() {
-        mesh = mesh.within(Network::new(u8::try_from(NODES)?)?);
+        let network = Network::new(u8::try_from(NODES)?)?;
+        (0..NODES).try_for_each(|i| network.shape(i, usual_uplink()))?;
+        mesh = mesh.within(network);
     }
     let ledger = Rc::new(Ledger::default());
     let player_rng = ChaCha8Rng::seed_from_u64(rng.random());
@@ -138,6 +143,11 @@ pub(crate) async fn run(plan: &Plan) -> anyhow::Result<()> {
     soak.mesh.keep();
     log.event("end", &json!({}));
     Ok(())
+}
+
+/// Round trips of 40 ms, with a little loss.
+fn usual_uplink() -> Shape {
+    Shape { delay: Duration::from_millis(20), loss: 0.001, rate: Some((20.0, QUEUE)), ..Shape::default() }
 }
 
 fn reported(patience: &Deadline) -> String {
@@ -344,6 +354,14 @@ impl Soak {
                     tokio::time::sleep(*period).await;
                 }
                 Ok(())
+            }
+            Fault::Distance { node, delay, time } => {
+                let rate = Some((SLOW_UPLINK_MBIT, QUEUE));
+                self.mesh.network()?.shape(*node, Shape { delay: *delay, rate, ..usual_uplink() })?;
+                let (name, delay_s) = (self.name(*node), delay.as_secs_f64());
+                self.log.event("distant", &json!({ "node": name, "delay_s": delay_s, "time_s": time.as_secs_f64() }));
+                tokio::time::sleep(*time).await;
+                self.mesh.network()?.shape(*node, usual_uplink())
             }
             Fault::Loss { percent, time } => {
                 (0..NODES).try_for_each(|i| self.mesh.network()?.lose(i, *percent))?;

@@ -1,5 +1,6 @@
 //! TLS 1.3 for connections over TCP, which gathers the multiplexer's small writes into full records.
 
+use crate::error::Failure;
 use futures::future::BoxFuture;
 use futures::io::BufWriter;
 use futures::{AsyncRead, AsyncWrite, FutureExt, TryFutureExt};
@@ -41,18 +42,18 @@ where
 
 impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> InboundConnectionUpgrade<C> for Tls {
     type Output = Secured<C>;
-    type Error = tls::UpgradeError;
+    type Error = Failure;
     type Future = BoxFuture<'static, Result<Self::Output, Self::Error>>;
     fn upgrade_inbound(self, socket: C, info: Self::Info) -> Self::Future {
-        self.0.upgrade_inbound(socket, info).map_ok(gathered).boxed()
+        self.0.upgrade_inbound(socket, info).map_ok(gathered).map_err(|e| Failure::of_tls_handshake(&e)).boxed()
     }
 }
 
 impl<C: AsyncRead + AsyncWrite + Send + Unpin + 'static> OutboundConnectionUpgrade<C> for Tls {
     type Output = Secured<C>;
-    type Error = tls::UpgradeError;
+    type Error = Failure;
     type Future = BoxFuture<'static, Result<Self::Output, Self::Error>>;
     fn upgrade_outbound(self, socket: C, info: Self::Info) -> Self::Future {
-        self.0.upgrade_outbound(socket, info).map_ok(gathered).boxed()
+        self.0.upgrade_outbound(socket, info).map_ok(gathered).map_err(|e| Failure::of_tls_handshake(&e)).boxed()
     }
 }
