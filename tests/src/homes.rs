@@ -85,7 +85,8 @@ impl Network {
     pub fn forward(&self, i: usize, outside: u16, inside: u16) -> anyhow::Result<()> {
         let rules = format!(
             "table ip home {{\nchain forwarded {{ type nat hook prerouting priority -100;\n\
-             iifname wan tcp dport {outside} dnat to {}:{inside}\n}}\n}}\n",
+             ip daddr {} tcp dport {outside} dnat to {}:{inside}\n}}\n}}\n",
+            self.outside(i),
             self.spaces[i].address
         );
         run("ip", &["netns", "exec", &self.name_of(&format!("router{}", i + 1)), "nft", "-f", "-"], &rules)

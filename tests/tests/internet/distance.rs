@@ -89,7 +89,8 @@ async fn servers_one_second_apart() -> anyhow::Result<()> {
 #[ignore = "takes minutes: `make acceptance` runs it"]
 async fn servers_one_second_apart_through_a_relay() -> anyhow::Result<()> {
     let network = Network::of_homes(1, &[Router::ChangesPorts; 4])?;
-    (0..5).try_for_each(|i| network.shape(i, apart(ms(500))))?;
+    // A relay passes weights on over QUIC, which would take minutes for the model with more loss.
+    (0..5).try_for_each(|i| network.shape(i, Shape { loss: 0.0005, ..apart(ms(500)) }))?;
     let mesh = three_servers("relayed", network, 1).await?;
     says(&mesh, 1, &["node", "list"], &["relayed by"]).await?;
     keeps_and_replaces_its_leader(mesh, 2 * FAILOVER_LIMIT).await

@@ -130,6 +130,9 @@ fn label(failure: DialFailure) -> &'static str {
         DialFailure::Timeout => "timeout",
         DialFailure::OtherMesh => "other_mesh",
         DialFailure::OtherVersion => "other_version",
+        DialFailure::Proxy => "proxy",
+        DialFailure::Certificate => "certificate",
+        DialFailure::Tunnel => "tunnel",
         DialFailure::OtherNode | DialFailure::Other | DialFailure::Newer => "other",
     }
 }
