@@ -61,7 +61,8 @@ pub fn advice_for_private(unreached: &[Unreached], own: &[String]) -> Option<Str
         return None;
     }
     let is_public = |text: &&String| text.parse().is_ok_and(|it| is_outside(&it) && !is_relayed(&it));
-    let public: Vec<&str> = own.iter().filter(is_public).filter(|text| !text.starts_with("/ip6/")).map(String::as_str).collect();
+    let public: Vec<&str> =
+        own.iter().filter(is_public).filter(|text| !text.starts_with("/ip6/")).map(String::as_str).collect();
     let remedy = if public.is_empty() {
         "From another network, one of the two machines needs a public address, a forwarded port or an HTTPS tunnel: \
          start that node with --external"

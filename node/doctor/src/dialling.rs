@@ -67,7 +67,8 @@ pub(super) async fn dial(
 
 /// This machine's clock and that of the node that gave `ticket`, if that responds within `limit`.
 pub(super) async fn clocks(ticket: &Ticket, limit: Duration) -> Clocks {
-    let config = MeshConfig { proxies: Proxies::of_this_machine(), ..MeshConfig::new(Identity::generate(), ticket.network) };
+    let config =
+        MeshConfig { proxies: Proxies::of_this_machine(), ..MeshConfig::new(Identity::generate(), ticket.network) };
     let Ok(mesh) = Mesh::start(MeshConfig { listen: Vec::new(), bootstrap: ticket.peers(), ..config }).await else {
         return Clocks::local(starling_api::wall_clock());
     };

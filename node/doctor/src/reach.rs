@@ -95,7 +95,8 @@ fn judge_known(dialled: &[Dialled]) -> Outcome {
         let why = "the dials neither failed nor finished in time, as on a very slow link; `starling join` waits longer";
         return Outcome::NotMeasured(why.into());
     }
-    let remedy = advice_for_private(&failures, &[]).map_or_else(|| remedy(failures.iter()).into(), |why| sentence(&why));
+    let remedy =
+        advice_for_private(&failures, &[]).map_or_else(|| remedy(failures.iter()).into(), |why| sentence(&why));
     let what = format!("{NONE_RESPONDS}: {}", causes.join("; "));
     Outcome::Fault(Finding::new(Fault::Unreachable, what, "this node would wait alone", remedy))
 }

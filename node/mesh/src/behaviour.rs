@@ -9,9 +9,9 @@ use libp2p::gossipsub::{
     self, AllowAllSubscriptionFilter, IdentityTransform, MaxCountSubscriptionFilter, MessageAuthenticity,
     PeerScoreParams, PeerScoreThresholds, TopicScoreParams, ValidationMode,
 };
+use libp2p::identity::Keypair;
 use libp2p::swarm::NetworkBehaviour;
 use libp2p::swarm::behaviour::toggle::Toggle;
-use libp2p::identity::Keypair;
 use libp2p::{Swarm, allow_block_list, connection_limits, dcutr, identify, mdns, ping, relay};
 use starling_protocol::wire::GOSSIP_LEN_BYTES_MAX;
 use std::hash::{BuildHasher, Hasher, RandomState};

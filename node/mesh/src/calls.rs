@@ -134,7 +134,8 @@ pub(crate) async fn call(
     // The semaphore is never closed, so this cannot fail.
     let _permit = link.calls(service).acquire().await;
     let stream = CallStream::get(shared, link, Lane::of(service)).await?;
-    let (status, answer) = stream.ask(shared, link, Message::new(service, body.len(), false), service as u8, body).await?;
+    let (status, answer) =
+        stream.ask(shared, link, Message::new(service, body.len(), false), service as u8, body).await?;
     outcome(link.node, status, answer)
 }
 
@@ -251,7 +252,8 @@ async fn serve_all(shared: &Arc<Shared>, peer: NodeId, connection: ConnectionId,
                 let message = Message::new(service, body.len(), of_new_step);
                 let window = probes::window(shared, &link, message);
                 let sent = io.write_in_turn(&shared.upload, window.as_ref(), message, &header, &body);
-                let limit = if shared.upload.is_limited() || window.is_some() { QUEUED_ANSWER_LIMIT } else { REQUEST_LIMIT };
+                let limit =
+                    if shared.upload.is_limited() || window.is_some() { QUEUED_ANSWER_LIMIT } else { REQUEST_LIMIT };
                 let sent = tokio::select! {
                     biased;
                     sent = timeout(limit, sent) => sent,

@@ -101,7 +101,8 @@ mod tests {
         numeric.on_dialled_at(&old);
         assert!(!numeric.on_seen_at(&old) && !numeric.on_seen_at(&at("/ip4/192.168.0.2")));
         assert!(numeric.on_seen_at(&new));
-        let expected = "members see this node at 1.2.3.5, and none has reached it at /ip4/1.2.3.4/tcp/4001 of --external";
+        let expected =
+            "members see this node at 1.2.3.5, and none has reached it at /ip4/1.2.3.4/tcp/4001 of --external";
         assert_eq!(numeric.fault(now).unwrap().to_string(), expected);
         numeric.on_dialled_at(&old);
         assert!(!numeric.on_seen_at(&new) && numeric.fault(now).is_none(), "a container may send from another address");

@@ -123,7 +123,8 @@ impl State {
         if self.best().map(|line| line.is_relayed) != was_relayed {
             (self.latency, self.window) = (Latency::default(), None);
         }
-        let (used, unused) = std::mem::take(&mut self.idle).into_iter().partition(|(_, it)| self.is_used(it.connection));
+        let (used, unused) =
+            std::mem::take(&mut self.idle).into_iter().partition(|(_, it)| self.is_used(it.connection));
         self.idle = used;
         unused
     }

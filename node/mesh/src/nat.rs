@@ -180,8 +180,8 @@ impl Driver {
             self.nat.unproven.extend(self.nat.external.addresses().iter().cloned());
         }
         // Others must reach the relay as well. This node did, unless the relay came to it or both met half-way.
-        let is_open =
-            (is_dialled || Reach::of_remote(&remote) < Reach::Outside) && self.shared.punch(node) != Some(Ok(connection));
+        let is_open = (is_dialled || Reach::of_remote(&remote) < Reach::Outside)
+            && self.shared.punch(node) != Some(Ok(connection));
         let offers = info.protocols.contains(&relay::HOP_PROTOCOL_NAME);
         // That this node reaches the relay at an address proves more than that the relay lists it: it lists those of its
         // containers and its local network, too.
@@ -448,7 +448,8 @@ mod tests {
     #[test]
     fn an_external_address_needs_a_proof_which_may_come_through_a_tunnel() {
         let [external, tunnel, local]: [Multiaddr; 3] =
-            ["/dns/a.example/tcp/443/tls/ws", "/ip4/127.0.0.1/tcp/9/ws", "/ip4/127.0.0.1/tcp/9"].map(|a| a.parse().unwrap());
+            ["/dns/a.example/tcp/443/tls/ws", "/ip4/127.0.0.1/tcp/9/ws", "/ip4/127.0.0.1/tcp/9"]
+                .map(|a| a.parse().unwrap());
         let (mut nat, now) = (Nat::new(true, std::slice::from_ref(&external)), Instant::now());
         nat.on_asked(&local, now);
         assert_eq!(nat.relays_needed(std::slice::from_ref(&external)), 1);

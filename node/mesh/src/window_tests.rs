@@ -53,7 +53,8 @@ async fn send(window: &Arc<Window>, link: &Mutex<Bottleneck>, seconds: u64) -> (
 
 #[tokio::test(start_paused = true)]
 async fn slow_and_fast_links_near_and_far_are_kept_busy_with_a_short_queue() {
-    for (mbit, round_trip_ms) in [(2.0, 20), (4.0, 1), (10.0, 150), (10.0, 600), (5.0, 1000), (100.0, 1), (100.0, 100)] {
+    for (mbit, round_trip_ms) in [(2.0, 20), (4.0, 1), (10.0, 150), (10.0, 600), (5.0, 1000), (100.0, 1), (100.0, 100)]
+    {
         let link = bottleneck(mbit * MBIT, round_trip_ms);
         let (used, queue) = send(&window_at(&link, &Arc::default()), &link, 60).await;
         assert!(used > 0.8 && queue < 2 * TARGET, "{mbit} Mbit/s, {round_trip_ms} ms: used {used}, queue {queue:?}");

@@ -132,7 +132,11 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
 pub async fn connect(client: &AdminClient, addresses: Vec<String>, json: bool) -> anyhow::Result<()> {
     let connection = client.call(routes::CONNECT, &ConnectRequest { addresses }).await?;
     print(json, &connection, || {
-        format!("connected to {} at {}; this node will dial it after a restart, too", short(&connection.peer), connection.address)
+        format!(
+            "connected to {} at {}; this node will dial it after a restart, too",
+            short(&connection.peer),
+            connection.address
+        )
     })
 }
 

@@ -56,7 +56,8 @@ async fn detour(target: SocketAddr) -> anyhow::Result<SocketAddr> {
 
 #[tokio::test]
 async fn a_line_on_which_heartbeats_come_late_is_named() -> anyhow::Result<()> {
-    let mut mesh = TestMesh::new("doctor-late")?.with_arguments(&["--heartbeat", "100ms", "--election-timeout", "400ms"]);
+    let mut mesh =
+        TestMesh::new("doctor-late")?.with_arguments(&["--heartbeat", "100ms", "--election-timeout", "400ms"]);
     mesh.add("near", Role::Server).await?;
     let mut ticket: Ticket = mesh[0].cli(&["ticket"]).await?.stdout.parse()?;
     for address in ticket.nodes.iter_mut().flat_map(|(_, addresses)| addresses) {

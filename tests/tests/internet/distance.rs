@@ -127,7 +127,9 @@ async fn a_server_that_is_too_distant_gets_no_vote() -> anyhow::Result<()> {
     let (led, ()) = watch(&mesh, sleep(WATCHED_FOR)).await;
     let view = mesh[0].admin(&format!("/models/{MODEL}")).await?;
     ensure!(led.share >= 0.99 && led.elections == 0 && led.steps >= 3, "{led:?}");
-    ensure!(view["learners"][0] == mesh[friend].id(), "voters {}, learners {}", view["voters"], view["learners"]);
+    ensure!(view["voters"] == serde_json::json!([mesh[0].id()]), "the voters are {}", view["voters"]);
+    let served = mesh[friend].admin(&format!("/models/{MODEL}")).await?;
+    ensure!(served["version"].as_u64() > Some(1), "the distant server does not follow the job: {served}");
     says(&mesh, friend, &["doctor"], &["a leader needs replies within 1.5s", "--election-timeout"]).await?;
     mesh.passed();
     Ok(())

@@ -36,7 +36,8 @@ impl Flood {
         if let Some(name) = congestion_control {
             let (value, len) = (name.as_ptr().cast(), name.len().try_into()?);
             // SAFETY: the socket is open, and the kernel only reads the bytes of `name`.
-            let set = unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_CONGESTION, value, len) };
+            let set =
+                unsafe { libc::setsockopt(socket.as_raw_fd(), libc::IPPROTO_TCP, libc::TCP_CONGESTION, value, len) };
             ensure!(set == 0, "{name}: {}", std::io::Error::last_os_error());
         }
         let (mut sender, mut receiver) = (socket.try_clone()?, listener.accept()?.0);
@@ -175,7 +176,8 @@ async fn compare_with_tcp(congestion_control: &str, blocked: Option<&str>) -> an
     let bytes = open_pool(&mut mesh, 1, LARGE).await?;
     let mut ratios = Vec::new();
     for (i, loss) in [(1, 0.0), (2, 0.001), (3, 0.01)] {
-        let (network, shape) = (mesh.network()?, Shape { delay: ms(75), loss, rate: Some((20.0, ms(500))), ..Shape::default() });
+        let (network, shape) =
+            (mesh.network()?, Shape { delay: ms(75), loss, rate: Some((20.0, ms(500))), ..Shape::default() });
         [0, i].into_iter().try_for_each(|place| network.shape(place, shape.clone()))?;
         let flood = Flood::start(network.space(0), network.space(i), None)?;
         sleep(MEASURED_FOR).await;

@@ -47,7 +47,11 @@ async fn newcomer_trains(mesh: &mut TestMesh, ticket: String) -> anyhow::Result<
     let newcomer = mesh.add_with_ticket("newcomer", Role::rust_agent(2)?, Some(ticket)).await?;
     until("the newcomer is a member", JOIN_LIMIT, async || {
         let status = mesh[newcomer].admin("/status").await.map_err(|e| format!("{e:#}"))?;
-        if status["members"].as_array().is_some_and(|all| all.len() > 1) { Ok(()) } else { Err(status["doing"].to_string()) }
+        if status["members"].as_array().is_some_and(|all| all.len() > 1) {
+            Ok(())
+        } else {
+            Err(status["doing"].to_string())
+        }
     })
     .await?;
     let joined = begun.elapsed();
@@ -88,7 +92,8 @@ struct Leadership {
 
 /// Watches the servers until `end` has returned.
 async fn watch<T>(mesh: &TestMesh, end: impl Future<Output = T>) -> (Leadership, T) {
-    let term = async || mesh.model_views().await.iter().filter_map(|(_, view)| view["term"].as_u64()).max().unwrap_or(0);
+    let term =
+        async || mesh.model_views().await.iter().filter_map(|(_, view)| view["term"].as_u64()).max().unwrap_or(0);
     let (begun, first_term, first_version) = (Instant::now(), term().await, mesh.version().await);
     let mut leaderless = Duration::ZERO;
     let looking = async {

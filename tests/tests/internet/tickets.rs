@@ -139,7 +139,8 @@ async fn two_homes_are_told_why_they_cannot_meet_and_a_rented_witness_helps() ->
     let witness = mesh.add("witness", Role::Witness).await?;
     let advice = says(&mesh, witness, &["status"], &["run there: starling node connect /"]).await?;
     let printed = advice.split("starling node connect ").nth(1).context("a command")?.split(' ');
-    let command: Vec<&str> = ["node", "connect"].into_iter().chain(printed.take_while(|word| word.starts_with('/'))).collect();
+    let command: Vec<&str> =
+        ["node", "connect"].into_iter().chain(printed.take_while(|word| word.starts_with('/'))).collect();
     until("the log has the command", JOIN_LIMIT, async || {
         let log = std::fs::read_to_string(mesh[witness].log()).map_err(|e| e.to_string())?;
         if log.contains(&command.join(" ")) { Ok(()) } else { Err(log) }

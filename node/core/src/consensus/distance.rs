@@ -43,7 +43,8 @@ impl Groups {
             return None;
         }
         // Whole seconds would hide the margin, and finer figures would change the reason all the time.
-        let measured = |node: &NodeId| format!("{:.1} s to {}", self.transport.round_trip(*node).as_secs_f64(), node.short());
+        let measured =
+            |node: &NodeId| format!("{:.1} s to {}", self.transport.round_trip(*node).as_secs_f64(), node.short());
         let measured: Vec<String> = distant.iter().map(measured).collect();
         Some(format!(
             "a round trip takes {}, and a leader needs replies within {:?}; give all servers a longer --election-timeout",

@@ -129,7 +129,10 @@ async fn is_gone(blobs: &Blobs, peer: NodeId) {
     loop {
         sleep(ASK_EVERY).await;
         let given = blobs.given_bytes();
-        let answers = matches!(timeout(ANSWER_LIMIT + blobs.allowance(peer), blobs.missing_at(peer, Vec::new())).await, Ok(Ok(_)));
+        let answers = matches!(
+            timeout(ANSWER_LIMIT + blobs.allowance(peer), blobs.missing_at(peer, Vec::new())).await,
+            Ok(Ok(_))
+        );
         if !answers && blobs.given_bytes() == given {
             return;
         }

@@ -19,7 +19,9 @@ const REMEMBERED_MAX: usize = 64;
 pub(crate) fn member_at(text: &str) -> anyhow::Result<(NodeId, Multiaddr)> {
     let expected = || {
         let got: String = text.chars().take(120).collect();
-        format!("address: expected a multiaddr with the node's id, such as /ip4/203.0.113.7/tcp/4001/p2p/12D3KooW…, got {got:?}")
+        format!(
+            "address: expected a multiaddr with the node's id, such as /ip4/203.0.113.7/tcp/4001/p2p/12D3KooW…, got {got:?}"
+        )
     };
     let address: Multiaddr = text.trim().parse().ok().with_context(expected)?;
     let Some(Protocol::P2p(peer)) = address.iter().last() else { bail!(expected()) };

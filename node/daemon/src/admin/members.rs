@@ -5,8 +5,7 @@ use crate::node::Node;
 use crate::proposal;
 use futures::future::join_all;
 use starling_api::types::members::{
-    MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest,
-    ModelMembers,
+    MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest, ModelMembers,
 };
 use starling_api::types::status::RefusedRequest;
 use starling_bootstrap::Identity;

@@ -112,7 +112,12 @@ impl NamedNodes {
         others.retain(|(_, addresses)| !addresses.is_empty());
         // A name outlives a change of address, and a server or a witness stays longer than a client.
         others.sort_by_key(|(record, addresses)| {
-            (!relays.contains(&record.node), !is_name(&addresses[0]), record.public_addresses.is_empty(), !record.holds_rollouts())
+            (
+                !relays.contains(&record.node),
+                !is_name(&addresses[0]),
+                record.public_addresses.is_empty(),
+                !record.holds_rollouts(),
+            )
         });
         others.truncate(OTHERS_MAX);
         let is_named = |(relay, address): (NodeId, Multiaddr)| {
@@ -172,7 +177,12 @@ mod tests {
 
     fn record(n: u8, address: &str, is_set_up: bool) -> NodeRecord {
         let public_addresses = if is_set_up { vec![address.to_owned()] } else { Vec::new() };
-        NodeRecord { node: key(n).node_id(), addresses: vec![address.to_owned()], public_addresses, ..NodeRecord::default() }
+        NodeRecord {
+            node: key(n).node_id(),
+            addresses: vec![address.to_owned()],
+            public_addresses,
+            ..NodeRecord::default()
+        }
     }
 
     fn through(n: u8) -> String {

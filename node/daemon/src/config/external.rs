@@ -25,7 +25,10 @@ impl External {
     /// Names the option, what was expected and what came.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
         // The address goes into tickets and records, and a password must not even reach the log.
-        ensure!(!text.contains('@'), "--external: expected an address without a user or a password, since it is published");
+        ensure!(
+            !text.contains('@'),
+            "--external: expected an address without a user or a password, since it is published"
+        );
         Self::read(text).with_context(|| format!("--external {text}"))
     }
 
@@ -47,7 +50,8 @@ impl External {
     }
 
     fn of_url(text: &str) -> anyhow::Result<Self> {
-        let url = reqwest::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "https" | "wss")).context(EXPECTED)?;
+        let url =
+            reqwest::Url::parse(text).ok().filter(|url| matches!(url.scheme(), "https" | "wss")).context(EXPECTED)?;
         ensure!(url.query().is_none(), "expected a URL without a query");
         let host = host_of(url.host_str().context(EXPECTED)?)?.with(Protocol::Tcp(url.port().unwrap_or(443)));
         Self::of_multiaddr(&host.with(Protocol::Tls).with(Protocol::Ws(url.path().into())))

@@ -152,7 +152,8 @@ mod tests {
         assert_eq!(chosen(&both, "a.example").as_deref(), Some("lower:1080"));
         assert_eq!(chosen(&[("https_proxy", ""), both[2]], "a.example").as_deref(), Some("all:3"));
         assert_eq!(chosen(&[("https_proxy", "https://u:p@w@tls")], "::2").as_deref(), Some("tls:443"));
-        for (exceptions, host) in [(".example", "a.example"), ("10.0.0.0/8", "10.1.2.3"), ("*", "1.2.3.4"), ("", "::1")] {
+        for (exceptions, host) in [(".example", "a.example"), ("10.0.0.0/8", "10.1.2.3"), ("*", "1.2.3.4"), ("", "::1")]
+        {
             assert_eq!(chosen(&[both[0], ("no_proxy", exceptions)], host), None, "{host}");
         }
     }
@@ -175,7 +176,8 @@ mod tests {
         };
         let connect = async {
             let proxy = proxy(&[("https_proxy", &url)], "a.example").unwrap();
-            let mut stream = proxy.connect(&endpoint("a.example"), Duration::from_secs(20)).await.map_err(|e| e.message)?;
+            let mut stream =
+                proxy.connect(&endpoint("a.example"), Duration::from_secs(20)).await.map_err(|e| e.message)?;
             Ok(stream.read_u8().await.unwrap())
         };
         tokio::join!(serve, connect)
@@ -191,7 +193,11 @@ mod tests {
         for (url, response, expected) in [
             ("http://ann:secret@", "HTTP/1.1 407 No\r\n\r\n", "refused the user and password: 407"),
             ("http://", "HTTP/1.1 407 No\r\n\r\n", "wants a user and a password"),
-            ("http://ann:secret@", "HTTP/1.1 403 secret\r\n\r\n", "refused to connect to a.example:4001: 403 Forbidden"),
+            (
+                "http://ann:secret@",
+                "HTTP/1.1 403 secret\r\n\r\n",
+                "refused to connect to a.example:4001: 403 Forbidden",
+            ),
         ] {
             let message = through(url, &[response.as_bytes()]).await.1.unwrap_err();
             assert!(message.starts_with("the proxy 127.0.0.1:") && message.contains(expected), "{message}");

@@ -40,7 +40,9 @@ pub(super) fn tune(socket: &TcpStream) {
     }
     let _unsupported = sockets::limit_unsent(socket, UNSENT_BYTES_MAX);
     if let Err(error) = sockets::use_bbr(socket) {
-        LOGGED.call_once(|| tracing::info!(%error, "TCP has no BBR here, so uploads are slow on links that lose packets"));
+        LOGGED.call_once(
+            || tracing::info!(%error, "TCP has no BBR here, so uploads are slow on links that lose packets"),
+        );
     }
 }
 

@@ -36,7 +36,10 @@ pub(super) async fn open(mut stream: Stream, endpoint: &Endpoint, tunnel: &Tunne
                     DialFailure::Certificate,
                     format!("the certificate of the tunnel {endpoint} is not trusted: {why}"),
                 ),
-                _ => Failure::new(DialFailure::Tunnel, format!("the tunnel {endpoint} failed the TLS handshake: {error}")),
+                _ => Failure::new(
+                    DialFailure::Tunnel,
+                    format!("the tunnel {endpoint} failed the TLS handshake: {error}"),
+                ),
             }
         })?;
     }
@@ -167,7 +170,10 @@ mod tests {
     #[test]
     fn messages_up_to_the_limit_pass_and_a_longer_one_is_refused_by_its_header() {
         let longest = frame(0x82, MESSAGE_LEN_BYTES_MAX);
-        assert_eq!(check(&[UPGRADE, &frame(0x82, 0), &frame(0x82, 125), &frame(0x82, 126), &longest, &longest]), Ok(()));
+        assert_eq!(
+            check(&[UPGRADE, &frame(0x82, 0), &frame(0x82, 125), &frame(0x82, 126), &longest, &longest]),
+            Ok(())
+        );
         assert!(check(&[UPGRADE, &[0x82, 127, 0, 0, 0, 0, 0x10, 0, 0, 0]]).unwrap_err().contains("268435456 bytes"));
         let (half, ping) = (MESSAGE_LEN_BYTES_MAX / 2, frame(0x89, 0));
         check(&[UPGRADE, &frame(0x02, half), &ping, &frame(0x00, half), &frame(0x80, 1)]).unwrap_err();
