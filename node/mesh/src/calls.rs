@@ -6,7 +6,7 @@
 use crate::codec::{Duplex, Inbox, call_header};
 use crate::links::{Hold, Lane, Link, Opened};
 use crate::probes;
-use crate::shared::Shared;
+use crate::shared::{Command, Shared};
 use crate::substreams::Kind;
 use crate::upload::{Message, Upload};
 use crate::window::Window;
@@ -39,6 +39,8 @@ const MALFORMED_POINTS: f64 = 5.0;
 #[derive(Clone, Copy, Debug)]
 #[repr(u8)]
 pub(crate) enum Signal {
+    /// Asks the peer to dial this node's TCP port now, because this node dials the peer's at the same moment.
+    Punch = 253,
     /// Says that its connection is for bulk data. Release 0.5.0 answers that it does not know this call.
     Bulk = 254,
     /// Measures the round trip.
@@ -147,7 +149,7 @@ pub(crate) async fn signal(
 ) -> Result<(ConnectionId, Duration), CallError> {
     let lane = match signal {
         Signal::Bulk => Lane::Bulk,
-        Signal::Probe => Lane::Main,
+        Signal::Punch | Signal::Probe => Lane::Main,
     };
     let stream = CallStream::get(shared, link, lane).await?;
     let (connection, sent) = (stream.connection, Instant::now());
@@ -211,9 +213,11 @@ async fn serve_all(shared: &Arc<Shared>, peer: NodeId, connection: ConnectionId,
             let why = format!("request of {len} bytes, at most {CALL_LEN_BYTES_MAX} are allowed");
             return refuse(shared, peer, io, why).await;
         }
-        if len == 0 && kind >= Signal::Bulk as u8 {
+        if len == 0 && kind >= Signal::Punch as u8 {
             if kind == Signal::Bulk as u8 {
                 shared.link_to_serve(peer).set_bulk(connection);
+            } else if kind == Signal::Punch as u8 {
+                shared.try_command(Command::Punch { node: peer });
             }
             inbox.take(HEADER_LEN, 0);
             io.write(&call_header(0, OK), &[]).await?;

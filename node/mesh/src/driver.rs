@@ -233,6 +233,7 @@ impl Driver {
                     self.nat.want();
                 }
             }
+            Command::Punch { node } => self.punch_bulk(node, Instant::now()),
             Command::Publish { topic, body } => {
                 self.sync(); // the subscription came before the publication
                 self.publish(&topic, body);

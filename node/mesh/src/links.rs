@@ -1,5 +1,6 @@
 //! The connections to one peer, and its idle call streams.
 
+use crate::bulk::BulkDial;
 use crate::calls::CallStream;
 use crate::config::Limits;
 use crate::latency::Latency;
@@ -42,6 +43,8 @@ pub(crate) struct Link {
     /// Whether a probe outside of a window is under way, and whether a spare stream is being opened.
     pub(crate) is_measuring: AtomicBool,
     pub(crate) is_opening_spare: AtomicBool,
+    /// Whether this node is asking the peer to punch a hole for a bulk connection.
+    pub(crate) is_punching: AtomicBool,
     state: Mutex<State>,
 }
 
@@ -100,8 +103,8 @@ struct State {
     /// These two describe the path of the best connection.
     latency: Latency,
     window: Option<Arc<Window>>,
-    /// This node's newest dial of a bulk connection, and its time.
-    bulk_dial: Option<(ConnectionId, Instant)>,
+    /// This node's newest dial of a bulk connection of each [`BulkDial`], and its time.
+    bulk_dials: [Option<(ConnectionId, Instant)>; 2],
 }
 
 impl State {
@@ -161,6 +164,7 @@ impl Link {
             streams: Arc::new(Semaphore::new(limits.streams_per_peer)),
             is_measuring: AtomicBool::new(false),
             is_opening_spare: AtomicBool::new(false),
+            is_punching: AtomicBool::new(false),
             state: Mutex::default(),
         }
     }
@@ -189,7 +193,7 @@ impl Link {
 
     /// Adds a connection. If new streams use it from now on, idle ones of other connections are closed.
     pub(crate) fn add_connection(&self, mut line: Connection) {
-        line.is_bulk = self.bulk_dial().is_some_and(|(id, _)| id == line.id);
+        line.is_bulk = self.is_bulk_dial(line.id);
         let _unused = self.lock().change(|all| all.push(line));
     }
 
@@ -205,12 +209,16 @@ impl Link {
         self.lock().connections.iter().any(|line| line.is_bulk)
     }
 
-    pub(crate) fn bulk_dial(&self) -> Option<(ConnectionId, Instant)> {
-        self.lock().bulk_dial
+    pub(crate) fn is_bulk_dial(&self, id: ConnectionId) -> bool {
+        self.lock().bulk_dials.iter().flatten().any(|(dial, _)| *dial == id)
     }
 
-    pub(crate) fn set_bulk_dial(&self, id: ConnectionId, now: Instant) {
-        self.lock().bulk_dial = Some((id, now));
+    pub(crate) fn last_bulk_dial(&self, kind: BulkDial) -> Option<Instant> {
+        self.lock().bulk_dials[kind as usize].map(|(_, at)| at)
+    }
+
+    pub(crate) fn set_bulk_dial(&self, kind: BulkDial, id: ConnectionId, now: Instant) {
+        self.lock().bulk_dials[kind as usize] = Some((id, now));
     }
 
     /// Bulk connections that are left without a direct main one.

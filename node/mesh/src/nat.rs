@@ -164,7 +164,8 @@ fn is_translated(seen: &Multiaddr, listed: &[Multiaddr]) -> bool {
 impl Driver {
     /// Learns from a peer of this mesh whether it relays, and whether it came in from outside.
     pub(crate) fn on_peer_told(&mut self, node: NodeId, connection: ConnectionId, info: &identify::Info) {
-        let Some(link) = self.shared.link(node) else { return };
+        // A bulk connection may have been punched, and so says nothing about who can be dialled.
+        let Some(link) = self.shared.link(node).filter(|link| !link.is_bulk_dial(connection)) else { return };
         let line = |line: &Connection| (line.remote.clone(), line.is_dialled, line.is_relayed);
         let Some((remote, is_dialled, is_through_relay)) = link.with_line(connection, line) else { return };
         let observed = without_peer(&info.observed_addr);

@@ -293,14 +293,13 @@ impl Driver {
         for (address, _) in failed {
             self.shared.book().failed(node, &without_peer(&address));
         }
-        if endpoint.is_dialer() {
+        if self.is_bulk_dial(node, connection) {
+            self.announce_bulk(node);
+        } else if endpoint.is_dialer() {
             self.nat.on_asked(&remote, Instant::now());
             let mut book = self.shared.book();
             book.add(node, remote.clone(), Source::Identify);
             book.seen(node, &remote, now_ms());
-        }
-        if self.is_bulk_dial(node, connection) {
-            self.announce_bulk(node);
         }
         self.set_stage(node, Stage::Identifying(Instant::now()));
         self.make_room(node);

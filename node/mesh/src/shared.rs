@@ -51,6 +51,10 @@ pub(crate) enum Command {
     AddBootstrap {
         node: NodeId,
     },
+    /// Dial a bulk connection to a peer that dials this node at the same moment.
+    Punch {
+        node: NodeId,
+    },
     /// Publish on a topic.
     Publish {
         topic: Topic,
@@ -305,8 +309,13 @@ impl Shared {
 
     /// Lowers a peer's score. Never waits: while the driver is busy a penalty may be lost.
     pub(crate) fn penalise(&self, node: NodeId, points: f64, why: String) {
+        self.try_command(Command::Penalise { node, points, why });
+    }
+
+    /// Gives the driver a command, unless its queue is full.
+    pub(crate) fn try_command(&self, command: Command) {
         if let Some(commands) = self.commands.upgrade() {
-            let _ = commands.try_send(Command::Penalise { node, points, why });
+            let _ = commands.try_send(command);
         }
     }
 

@@ -3,7 +3,7 @@
 use super::{STEPS_LIMIT, calm_client, failover, ms, ticket_of, train, watch};
 use anyhow::{Context, ensure};
 use starling_tests::weights::write_model_with;
-use starling_tests::{Network, Role, Shape, Space, TestMesh, patience, until};
+use starling_tests::{Network, Role, Router, Shape, Space, TestMesh, patience, until};
 use std::io::{Read, Write};
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -106,8 +106,8 @@ struct Download {
     ping_gain: Duration,
 }
 
-/// Measures the download of the volunteer `i` from the first `uploaders` places, to which each has `delay`. It ends after
-/// `bytes`, or with the last chunk within `limit`.
+/// Measures the download of the volunteer `i`, and pings to it from the first `uploaders` places, which take `delay`. It
+/// ends after `bytes`, or with the last chunk within `limit`.
 async fn download(
     mesh: &TestMesh,
     i: usize,
@@ -138,7 +138,7 @@ async fn download(
             came = (now, begun.elapsed());
         }
     }
-    let ping_gain = pings.iter().map(|pings| pings.median_gain(delay)).max().context("an uploader")?;
+    let ping_gain = pings.iter().map(|pings| pings.median_gain(delay)).max().unwrap_or_default();
     Ok(Download { mbit_per_s: if came.0 == 0 { 0.0 } else { mbit_per_s(came.0, came.1) }, ping_gain })
 }
 
@@ -213,6 +213,30 @@ async fn a_download_keeps_up_with_plain_tcp_with_cubic() -> anyhow::Result<()> {
 async fn a_download_keeps_up_with_plain_tcp_without_udp() -> anyhow::Result<()> {
     // Ephemeral ports are left open for the pings.
     compare_with_tcp("bbr", Some("udp sport 4001")).await
+}
+
+#[tokio::test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+async fn a_download_between_two_homes_keeps_its_speed_under_loss() -> anyhow::Result<()> {
+    let network = Network::of_homes(1, &[Router::KeepsPorts; 2])?;
+    let shape = Shape { delay: ms(75), loss: 0.01, rate: Some((20.0, ms(500))), ..Shape::default() };
+    (1..3).try_for_each(|i| network.shape(i, shape.clone()))?;
+    // Only the server may be a source of the weights.
+    network.shape(0, Shape { rate: Some((0.5, ms(100))), ..Shape::default() })?;
+    let mut mesh = TestMesh::new("two-homes")?.within(network);
+    mesh.add("witness", Role::Witness).await?;
+    let model = mesh.root().join("model");
+    write_model_with(LARGE, &model)?;
+    let server = mesh.add("server", Role::Server).await?;
+    mesh.meet().await?;
+    train(&mesh, server, "strangers = 'checked'").await?;
+    let volunteer = add_volunteer(&mut mesh).await?;
+    let bytes = model.join("model.safetensors").metadata()?.len();
+    let got = download(&mesh, volunteer, (0, shape.delay), bytes, 2 * MEASURED_FOR).await?;
+    eprintln!("between two homes, with 1 % loss: {:.1} Mbit/s", got.mbit_per_s);
+    ensure!(got.mbit_per_s >= 5.0, "{got:?}");
+    mesh.passed();
+    Ok(())
 }
 
 #[tokio::test]
