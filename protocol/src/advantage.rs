@@ -2,7 +2,7 @@
 //!
 //! A group is the *episodes* of one task, however many timelines each has. A group of one, or one whose rewards are
 //! all equal, has no advantages: it is counted, reported and not trained on, whatever the built-in rule.
-//! Under a formula, a group has advantages if any of them is not 0.
+//! Under a formula, a group has advantages if any of them is not 0, and a group of one has none if its value is not finite.
 
 use crate::formula::{AdvantageFormula, EpisodeInputs, FormulaFault, LineSums};
 use schemars::JsonSchema;
@@ -74,7 +74,11 @@ pub fn batch_advantages<'a>(
     };
     let mut of_groups = Vec::new();
     for group in groups {
-        let (advantages, of_group) = formula.advantages(&group)?;
+        let (advantages, of_group) = match formula.advantages(&group) {
+            // Unscored episodes can leave one episode alone, for which a baseline of the others is 0 / 0.
+            Err(FormulaFault::NotFinite { .. }) if group.len() == 1 => Default::default(),
+            other => other?,
+        };
         sums.add(&of_group);
         let advantages: Vec<f32> = advantages.into_iter().map(bounded).collect();
         of_groups.push(advantages.iter().any(|advantage| *advantage != 0.0).then_some(advantages));

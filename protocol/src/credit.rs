@@ -5,8 +5,8 @@
 //! - of whole episodes, with the other episodes';
 //! - of turns, the sum from that turn on (the reward to go) with the others' from the same turn on, 0 where they had
 //!   ended: policy gradients with a baseline that depends on time, as in Peters and Schaal, Neural Networks 21 (2008)
-//!   §3.2. A list in which only the last turn earned something is worth as much as that number for the episode,
-//!   so in a group with lists a single number counts as the reward of its episode's last turn;
+//!   §3.2. A single number does not say what each of several turns earned, so a group with such an episode compares
+//!   totals. Giving the number to the last turn would reward the turn that loses what earlier turns had earned;
 //! - of agents, with those of the same name, so that a critic is not measured by what planners earn. In a
 //!   group with such rewards, a single number counts for each agent of its episode.
 
@@ -47,20 +47,22 @@ enum Like<'a> {
 /// Numbers with the places of their episodes in the group.
 type Compared<'a> = BTreeMap<Like<'a>, Vec<(usize, f32)>>;
 
-/// The rewards of a group, with each single number in the shape of the other rewards, so that they can be compared.
+/// The rewards of a group in one shape, so that they can be compared.
 fn in_one_shape(group: &[&Rollout]) -> Vec<Reward> {
-    let scored = || group.iter().filter(|rollout| !rollout.unscored).map(|rollout| &rollout.reward);
-    let has_lists = scored().any(|reward| matches!(reward, Reward::Turns(_)));
-    let has_agents = scored().any(|reward| matches!(reward, Reward::Agents(_)));
-    let reshaped = |rollout: &&Rollout| match rollout.reward {
-        Reward::Episode(reward) if has_lists => {
-            let earlier_turns = std::iter::repeat_n(0.0, rollout.turns.len().saturating_sub(1));
-            Reward::Turns(earlier_turns.chain([reward]).collect())
+    let scored = || group.iter().filter(|rollout| !rollout.unscored);
+    let has_lists = scored().any(|rollout| matches!(rollout.reward, Reward::Turns(_)));
+    let has_agents = scored().any(|rollout| matches!(rollout.reward, Reward::Agents(_)));
+    let are_turns_known =
+        scored().all(|rollout| matches!(rollout.reward, Reward::Turns(_)) || rollout.turns.len() <= 1);
+    let reshaped = |rollout: &&Rollout| {
+        let total = rollout.reward.value();
+        match rollout.reward {
+            Reward::Agents(_) => rollout.reward.clone(),
+            _ if has_agents => Reward::Agents(rollout.turns.iter().map(|turn| (turn.agent.clone(), total)).collect()),
+            _ if !has_lists || !are_turns_known => Reward::Episode(total),
+            Reward::Episode(_) => Reward::Turns(vec![total]),
+            Reward::Turns(_) => rollout.reward.clone(),
         }
-        Reward::Episode(reward) if has_agents => {
-            Reward::Agents(rollout.turns.iter().map(|turn| (turn.agent.clone(), reward)).collect())
-        }
-        _ => rollout.reward.clone(),
     };
     group.iter().map(reshaped).collect()
 }
@@ -273,6 +275,71 @@ mod tests {
         group[0].turns[0].finish = FinishReason::Length;
         (group[2].unscored, group[2].reward) = (true, 100.0.into());
         assert_eq!(one_group(rule, &group).unwrap(), [-0.75, 0.75, 0.0].map(Credit::Episode));
+    }
+
+    #[test]
+    fn a_turn_that_loses_the_earlier_rewards_bears_the_loss() {
+        let group = [turns(&[2.0, -1.0]), rollout(0.0.into(), &["main"; 2])];
+        assert_eq!(one_group(AdvantageRule::MeanOnly, &group).unwrap(), [0.5, -0.5].map(Credit::Episode));
+    }
+
+    /// An episode with a reward of any shape, and what each of its turns has earned. Its `bytes` are random.
+    fn random_episode(bytes: &[u8], has_agents: bool) -> (Rollout, Vec<f32>) {
+        let len = usize::from(bytes[0] % 3) + 1;
+        let earned: Vec<f32> = bytes[1..=len].iter().map(|byte| [-1.0, 0.0, 2.0][usize::from(byte % 3)]).collect();
+        let agents = if has_agents { ["planner", "critic", "planner"] } else { ["main"; 3] };
+        let total: f32 = earned.iter().sum();
+        let reward = match bytes[4] % 8 {
+            0 => Reward::Episode(total),
+            1.. if has_agents && bytes[5] > 40 => {
+                Reward::Agents([("planner".into(), total), ("critic".into(), -earned[0] - total)].into())
+            }
+            1.. => Reward::Turns(earned.clone()),
+        };
+        (rollout(reward, &agents[..len]), earned)
+    }
+
+    #[test]
+    fn after_equal_turns_the_higher_total_gets_the_higher_advantage() {
+        use AdvantageRule::{Batch, GroupMeanBatchStd, Grpo, LeaveOneOut, MeanOnly};
+        let total = |rollout: &Rollout, turn: usize| match &rollout.reward {
+            Reward::Agents(rewards) => rewards[&rollout.turns[turn].agent],
+            other => other.value(),
+        };
+        let mut pairs = 0;
+        for seed in 0..2000_u32 {
+            let hash = blake3::hash(&seed.to_le_bytes());
+            let episodes = hash.as_bytes().chunks(8).map(|bytes| random_episode(bytes, seed % 4 == 0));
+            let (group, earned): (Vec<Rollout>, Vec<Vec<f32>>) = episodes.unzip();
+            for rule in [Grpo, MeanOnly, LeaveOneOut, Batch, GroupMeanBatchStd] {
+                let credits = one_group(rule.clone(), &group);
+                let advantage = |i: usize, turn: usize| match credits.as_ref().map(|credits| &credits[i]) {
+                    None => 0.0,
+                    Some(Credit::Episode(advantage)) => *advantage,
+                    Some(Credit::Turns(advantages)) => advantages[turn],
+                };
+                for (a, b) in (0..4).flat_map(|a| (0..4).map(move |b| (a, b))) {
+                    let shared = earned[a].len().min(earned[b].len());
+                    for turn in (0..shared).take_while(|turn| earned[a][..*turn] == earned[b][..*turn]) {
+                        if total(&group[a], turn) > total(&group[b], turn) {
+                            pairs += 1;
+                            assert!(advantage(a, turn) > advantage(b, turn), "{rule:?}, seed {seed}, turn {turn}");
+                        }
+                    }
+                }
+            }
+        }
+        assert!(pairs > 50_000, "{pairs}");
+    }
+
+    #[test]
+    fn a_lone_episode_for_which_a_formula_has_no_value_is_skipped() {
+        let lines = Lines::from([("advantage", "reward - (sum(reward) - reward) / (sum(1) - 1)")]);
+        let mut group = [1.0, 0.0].map(|reward| rollout(reward.into(), &["main"]));
+        let rule = AdvantageRule::Formula(lines.into());
+        assert_eq!(one_group(rule.clone(), &group).unwrap(), [1.0, -1.0].map(Credit::Episode));
+        group[1].unscored = true;
+        assert_eq!(one_group(rule, &group), None);
     }
 
     #[test]

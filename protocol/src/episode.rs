@@ -176,7 +176,7 @@ pub struct EpisodeSpec {
     /// The limits of each episode.
     pub budget: EpisodeBudget,
     /// The reward of an episode that reached a limit and got no reward from its agent. If it is null, the lower of 0 and
-    /// the lowest reward that the task set has had so far.
+    /// the lowest reward of its group, or in an evaluation the lowest that the task set has had so far.
     pub limit_reward: Option<f32>,
     /// The ends whose episodes get no gradient. Their rewards still count in means and baselines.
     pub mask: Vec<EpisodeEnd>,

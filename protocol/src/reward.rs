@@ -43,6 +43,15 @@ impl Reward {
         value.clamp(f32::MIN.into(), f32::MAX.into()) as f32
     }
 
+    /// The lowest total that an episode with this reward is compared by: its own, or that of one of its agents.
+    #[must_use]
+    pub fn lowest_total(&self) -> f32 {
+        match self {
+            Self::Agents(rewards) => rewards.values().copied().fold(self.value(), f32::min),
+            Self::Episode(_) | Self::Turns(_) => self.value(),
+        }
+    }
+
     /// The first number that is not finite, with the path of its field.
     #[must_use]
     pub fn not_finite(&self) -> Option<(String, f32)> {

@@ -23,16 +23,18 @@ use crate::alarm::MismatchAlarm;
 use crate::assignment::EvalPhase;
 use crate::deployment::{BundleId, Trained};
 use crate::difficulty::GroupOutcome;
-use crate::ids::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Term};
+use crate::episode::EpisodeSpec;
+use crate::ids::{GroupId, Hash, JobId, NodeId, PolicyVersion, RolloutId, Term};
 use crate::judge::Scores;
 use crate::ledger::Bottleneck;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
 use crate::not_finite;
+use crate::rollout::Rollout;
 use crate::shared_step::{ServerShare, Unshared};
 use crate::time::Timestamp;
 use crate::volunteers::Contribution;
-use crate::wire::{AGENTS_REVISION, POOL_REVISION};
+use crate::wire::{AGENTS_REVISION, MEETING_REVISION, POOL_REVISION};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -173,9 +175,29 @@ pub struct StepMetrics {
     pub servers: BTreeMap<NodeId, ServerShare>,
     /// Why the leader shares no steps with the other `servers`, if it does not.
     pub unshared: Option<Unshared>,
+    /// The groups whose `limit_reward` was not the one that follows from the job and `lowest_rewards`; empty while a voter
+    /// runs an older release.
+    #[serde(default)]
+    pub limit_rewards: Vec<LimitReward>,
+}
+
+/// The reward of a group's episodes that reached a limit and got none from their agent.
+#[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+pub struct LimitReward {
+    /// The group of the episodes.
+    pub group: GroupId,
+    /// The reward with which they trained.
+    pub reward: f32,
 }
 
 impl StepMetrics {
+    /// The reward with which the step trained `rollout`, which [needed one](Rollout::needs_limit_reward).
+    #[must_use]
+    pub fn limit_reward(&self, rollout: &Rollout, episode: &EpisodeSpec) -> f32 {
+        let of_group = self.limit_rewards.iter().find(|it| it.group == rollout.group);
+        of_group.map_or_else(|| episode.limit_reward_of(&rollout.task.set, &self.lowest_rewards), |it| it.reward)
+    }
+
     /// Every mean over the step's episodes with its group and its name, for curves.
     #[must_use]
     pub fn series(&self) -> Vec<(&'static str, String, f64)> {
@@ -266,6 +288,9 @@ impl StepCommitted {
     #[must_use]
     pub fn revision(&self) -> u32 {
         let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, volunteers, .. } = &self.metrics;
+        if !self.metrics.limit_rewards.is_empty() {
+            return MEETING_REVISION;
+        }
         if self.metrics.needs_agents_revision() {
             return AGENTS_REVISION;
         }
@@ -279,7 +304,9 @@ impl StepCommitted {
     /// The step without the figures of the newest revision that it uses.
     #[must_use]
     pub fn for_older_voters(mut self) -> Self {
-        if self.revision() == AGENTS_REVISION {
+        if self.revision() == MEETING_REVISION {
+            self.metrics.limit_rewards.clear();
+        } else if self.revision() == AGENTS_REVISION {
             self.metrics.grammar = None;
             self.metrics.episode_stats = None;
             self.metrics.lowest_rewards.clear();

@@ -272,7 +272,7 @@ class EpisodeSettings(TypedDict, total=False):
     max_tokens: int
     """The most sampled tokens in all turns together."""
     limit_reward: Optional[float]
-    """The reward after a limit if the agent gives none. The default is the lower of 0 and the task set's lowest reward so far."""
+    """The reward after a limit if the agent gives none. The default is the lower of 0 and the lowest reward in the episode's group."""
     mask: Sequence[Literal["max_turns", "max_tokens", "context", "truncated"]]
     """The ends whose episodes get no gradient."""
 

@@ -82,6 +82,33 @@ class Environments(Case):
                 (step,) = self.train(tasks=[task], environment=Stairs, sampling=sampling, episode={**limits, "limit_reward": -7})
                 self.assertEqual((step.reward, step.ends), (reward, {end: 4}))
 
+    def test_a_model_learns_not_to_run_into_the_limit_after_a_rewarded_turn(self):
+        def agent(episode):
+            finish(episode)
+            answer = episode.chat(episode.task["prompt"], max_tokens=1, logit_bias={END_TOKEN: 100, ord("1"): 100})
+            return starling.Result(None, end="max_tokens") if answer.finish_reason == "length" else [2, -1]
+
+        def share_cut_off(steps):
+            return sum(step.ends.get("max_tokens", 0) for step in steps) / (16 * len(steps))
+
+        keys = {"steps": 10, "groups_per_step": 2, "group_size": 8, "staleness_max": 0, "trainer": {"learning_rate": 1e-3}}
+        steps = list(self.train(tasks=ROWS[:1], agent=agent, **keys))
+        self.assertGreater(share_cut_off(steps[:1]), 0.25)
+        self.assertLess(share_cut_off(steps[-2:]), 0.1)
+
+    def test_a_seed_repeats_a_run(self):
+        def run(name, seed):
+            def reward(completions, **_):
+                return [sum(completion[0]["content"].encode()) % 7 for completion in completions]
+
+            keys = {"steps": 3, "groups_per_step": 3, "group_size": 4, "staleness_max": 0, "sampling": {"max_tokens": 5, "temperature": 2}}
+            job = self.train(model={"name": name, "from": "embedded"}, tasks=ROWS, reward=reward, seed=seed, **keys)
+            return [(step.reward, step.metrics["train/grad_norm"]) for step in job]
+
+        first = run("first", 7)
+        self.assertEqual(run("second", 7), first)
+        self.assertNotEqual(run("third", 8), first)
+
     def test_a_group_shares_its_seed_and_evaluations_repeat_unseen_ones(self):
         class Sum:
             def reset(self, *, seed, options):

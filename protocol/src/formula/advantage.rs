@@ -106,14 +106,15 @@ impl AdvantageFormula {
         };
         let metrics = [0.25, 1.0, 0.5, 2.0].map(metrics_of);
         let mut has_advantage = false;
-        for rewards in [[0.0, 1.0, 1.0, 0.5], [0.0; 4], [1.0; 4]] {
+        // Unscored episodes can leave two. Rewards-to-go and penalties are negative.
+        for rewards in [&[0.0, 1.0, 1.0, 0.5][..], &[0.0; 4], &[1.0; 4], &[0.0, 1.0], &[-1.0, 0.5, -0.5]] {
             let episode = |row: usize| EpisodeInputs {
                 reward: rewards[row],
                 length: 16 << (3 * row),
                 is_truncated: row == 3,
                 metrics: Some(&metrics[row]),
             };
-            match self.advantages(&[0, 1, 2, 3].map(episode)) {
+            match self.advantages(&(0..rewards.len()).map(episode).collect::<Vec<_>>()) {
                 Ok((advantages, _)) => has_advantage |= advantages.iter().any(|advantage| *advantage != 0.0),
                 Err(fault) => {
                     return Some(format!(

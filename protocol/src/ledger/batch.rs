@@ -20,7 +20,7 @@ pub struct RolloutGroup {
     pub id: GroupId,
     /// The task that all rollouts of the group ran.
     pub task: TaskRef,
-    /// `group_size` rollouts, in order of id; more or fewer of a caller's task.
+    /// `group_size` rollouts, in the order of their leases; more or fewer of a caller's task.
     pub rollouts: Vec<AcceptedRollout>,
     /// One per rollout; `None` when the rewards are all equal, so that the group has no gradient.
     pub advantages: Option<Vec<Credit>>,
@@ -93,7 +93,12 @@ impl Ledger {
         let progress = self.mix.begin_batch(&self.job, &self.groups, &opened);
         // Rollouts are copied only for a complete batch, since this function is called after every rollout.
         let groups = self.groups.in_batch().zip(advantages).map(|((id, group), advantages)| {
-            let rollouts = group.rollouts.values().cloned().collect();
+            // Ids differ between two runs of a job, and the order in which gradients are summed must not.
+            let all: Vec<&AcceptedRollout> = group.rollouts.values().collect();
+            let mut order: Vec<usize> = (0..all.len()).collect();
+            order.sort_by_key(|at| all[*at].rollout.attempt);
+            let rollouts = order.iter().map(|at| all[*at].clone()).collect();
+            let advantages = advantages.map(|credits| order.iter().map(|at| credits[*at].clone()).collect());
             RolloutGroup { id, task: group.task.clone(), rollouts, advantages }
         });
         Some(TrainingBatch {

@@ -5,9 +5,11 @@ use super::state::groups::OpenGroup;
 use super::state::leases::{Lease, LeaseTarget};
 use super::state::tasks::TaskPlace;
 use crate::assignment::{Assignment, HeldLease, Purpose, environment_seed};
+use crate::codec::encode;
 use crate::collection::no_task;
-use crate::ids::{EpisodeId, GroupId, NodeId, TaskRef};
+use crate::ids::{EpisodeId, GroupId, Hash, NodeId, TaskRef};
 use crate::role::{RoleSpec, Roles};
+use crate::roster::Strangers;
 use crate::sampling::Sampling;
 use crate::time::Timestamp;
 use crate::wire::WaitReason;
@@ -246,7 +248,7 @@ impl Ledger {
         if looks_adoptable {
             self.adoption.note_leased(now, episode);
         }
-        let seed = slot.lost_seed.unwrap_or(new_seed);
+        let seed = slot.lost_seed.or_else(|| self.repeatable_seed(&slot)).unwrap_or(new_seed);
         let lease = Lease {
             seed: Some(seed),
             repeats_lost_seed: slot.lost_seed.is_some(),
@@ -289,6 +291,28 @@ impl Ledger {
             },
             due_after_steps: slot.due_after_steps,
         }
+    }
+
+    /// The sampling seed that follows from the job's seed and the episode's place, so that a run can be repeated. The
+    /// version is part of the place, so a job that continues another draws anew.
+    ///
+    /// There is none where untrusted nodes could foresee it, for a caller's task, and in a former leader's group, whose
+    /// attempts this leader cannot count.
+    fn repeatable_seed(&self, slot: &TakenSlot) -> Option<u64> {
+        let spec = &self.job.spec;
+        if !matches!(spec.strangers, Strangers::Off) {
+            return None;
+        }
+        let place = match slot.purpose {
+            Purpose::Eval { .. } => None,
+            Purpose::Train => {
+                let group = self.groups.get(slot.group).filter(|_| !self.ids.is_of_former_leader(slot.group))?;
+                Some((group.set, group.position, group.timed_out_groups))
+            }
+        };
+        let source = ("starling/episode-seed/1", spec.seed, self.version, slot.purpose, place, slot.attempt);
+        let hash = Hash::of(&encode(&source));
+        Some(u64::from_le_bytes(std::array::from_fn(|at| hash.0[at])))
     }
 
     /// A group's seed follows from its position in the order of tasks, which every leader knows.

@@ -1,6 +1,7 @@
 //! Episodes that reach a limit or fail count in steps, in scores and in the choice of the best version.
 
-use super::support::{ALICE, claim, ledger, next_ledger, renew, rollout, spec};
+use super::support::{ALICE, claim, ledger, ledger_of_job, next_ledger, renew, rollout, spec};
+use starling_protocol::JobId;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::credit::Credit;
 use starling_protocol::episode::{AgentFailure, EpisodeEnd};
@@ -8,7 +9,8 @@ use starling_protocol::job::{EvaluateSpec, JobSpec};
 use starling_protocol::ledger::{Admission, Ledger};
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::VerifiedRollout;
-use starling_protocol::step::EvalScore;
+use starling_protocol::roster::Strangers;
+use starling_protocol::step::{EvalScore, StepMetrics};
 use std::collections::BTreeSet;
 
 /// Steps of one group of two episodes of the set `b`.
@@ -67,8 +69,8 @@ fn train(ledger: &mut Ledger, reward: f32) -> Vec<Assignment> {
 }
 
 #[test]
-fn an_overflow_trains_with_the_lowest_reward_so_far_unless_the_job_sets_one() {
-    for (limit_reward, earlier, expected) in [(None, 0.5, 0.0), (None, -3.0, -3.0), (Some(-1.0), -3.0, -1.0)] {
+fn an_overflow_trains_with_0_after_an_earlier_outlier_unless_the_job_sets_a_reward() {
+    for (limit_reward, earlier, expected) in [(None, 0.5, 0.0), (None, -3.0, 0.0), (Some(-1.0), -3.0, -1.0)] {
         let mut spec = small();
         spec.episode.limit_reward = limit_reward;
         let mut ledger = ledger(spec);
@@ -85,6 +87,47 @@ fn an_overflow_trains_with_the_lowest_reward_so_far_unless_the_job_sets_one() {
         let remark = ledger.take_episode_stats().remark().unwrap();
         assert_eq!(remark, "1 of 3 episodes overflowed the context, 1 timed out");
     }
+}
+
+#[test]
+fn an_overflow_trains_with_the_lowest_reward_of_its_group_which_the_step_logs() {
+    let of_agents = Reward::Agents([("main".into(), -2.0), ("critic".into(), 8.0)].into());
+    for other in [Reward::Episode(-2.0), Reward::Turns(vec![-3.0, 1.0]), of_agents] {
+        let mut ledger = ledger(small());
+        train(&mut ledger, -100.0);
+        let given = claim(&mut ledger, ALICE, 2);
+        let cut_off = unscored(&given[0], EpisodeEnd::Context);
+        let mut scored = rollout(&given[1], 0.0);
+        scored.rollout.reward = other;
+        ledger.handle_rollout(cut_off.clone());
+        ledger.handle_rollout(scored);
+        assert_eq!(ledger.take_batch().unwrap().groups[0].rollouts[0].rollout.score(), Some(-2.0));
+        let (lowest_rewards, limit_rewards) =
+            (ledger.lowest_rewards_of_batch().clone(), ledger.limit_rewards_of_batch());
+        let logged = StepMetrics { lowest_rewards, limit_rewards, ..StepMetrics::default() };
+        assert_eq!(Some(logged.limit_reward(&cut_off.rollout, &small().episode)), Some(-2.0));
+    }
+}
+
+#[test]
+fn seeds_follow_from_the_job_s_seed_unless_untrusted_nodes_take_part() {
+    let seeds = |seed, strangers, job: u8| {
+        let spec = JobSpec { seed, strangers, ..evaluated() };
+        let mut ledger = ledger_of_job(JobId([job; 16]), spec, 0);
+        let mut seeds = Vec::new();
+        for _ in 0..3 {
+            evaluate(&mut ledger, |it| {
+                seeds.push(it.seed);
+                Ok(rollout(it, 1.0))
+            });
+            seeds.extend(train(&mut ledger, 1.0).iter().map(|it| it.seed));
+        }
+        assert_eq!(seeds.iter().collect::<BTreeSet<_>>().len(), seeds.len());
+        seeds
+    };
+    assert_eq!(seeds(7, Strangers::Off, 1), seeds(7, Strangers::Off, 2));
+    assert_ne!(seeds(7, Strangers::Off, 1)[0], seeds(8, Strangers::Off, 1)[0]);
+    assert_ne!(seeds(7, Strangers::Trusted, 1)[0], seeds(7, Strangers::Trusted, 2)[0]);
 }
 
 #[test]
@@ -110,8 +153,11 @@ fn a_number_is_compared_with_a_list() {
     ledger.handle_rollout(rollout(&given[1], -1.0));
     let group = ledger.take_batch().unwrap().groups.remove(0);
     for (accepted, credit) in group.rollouts.iter().zip(group.advantages.unwrap()) {
-        let Credit::Turns(advantages) = credit else { panic!("{credit:?}") };
-        assert!(advantages[0] * accepted.rollout.reward.value() > 0.0);
+        let advantage = match credit {
+            Credit::Episode(advantage) => advantage,
+            Credit::Turns(advantages) => advantages[0],
+        };
+        assert!(advantage * accepted.rollout.reward.value() > 0.0);
     }
 }
 

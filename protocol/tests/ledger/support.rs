@@ -54,10 +54,14 @@ pub(crate) fn tasks(prefix: &str, count: u32) -> LoadedTasks {
 
 /// A ledger whose tasks have `len_bytes` bytes each beside their ids.
 pub(crate) fn ledger_of_long_tasks(spec: JobSpec, len_bytes: u32) -> Ledger {
+    ledger_of_job(JobId([9; 16]), spec, len_bytes)
+}
+
+pub(crate) fn ledger_of_job(job: JobId, spec: JobSpec, len_bytes: u32) -> Ledger {
     let len_bytes = len_bytes + 11;
     let tasks = |set: &str| LoadedTasks { train: index(set, 0..5, len_bytes), heldout: index(set, 5..8, len_bytes) };
     let job = JobState {
-        job: JobId([9; 16]),
+        job,
         sets: vec![],
         spec,
         at: Timestamp(0),

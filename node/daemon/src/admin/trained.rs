@@ -98,7 +98,7 @@ fn trained_as(
 /// Gives a rollout the reward with which `step` trained on it.
 pub(super) fn set_trained_reward(rollout: &mut Rollout, id: RolloutId, step: &StepCommitted, spec: &JobSpec) {
     if rollout.needs_limit_reward() {
-        rollout.reward = spec.episode.limit_reward_of(&rollout.task.set, &step.metrics.lowest_rewards).into();
+        rollout.reward = step.metrics.limit_reward(rollout, &spec.episode).into();
         rollout.unscored = false;
     } else if let Some(scores) = scores_of(step, id) {
         (rollout.reward, rollout.unscored) = (spec.judging.reward(&rollout.reward, scores), false);

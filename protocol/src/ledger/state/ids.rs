@@ -28,7 +28,7 @@ impl IdSource {
         id
     }
 
-    /// The id and the seed of the next episode. Both follow from the job, the term and the episode's number, so a
+    /// The id of the next episode, and its seed unless that is repeatable. Both follow from the job, the term and the episode's number, so a
     /// replay is exact (I12) and two leaders never draw the same id, which would lease one episode to two clients (I9).
     pub(crate) fn next_episode(&mut self, job: &JobState) -> (EpisodeId, u64) {
         let mut hasher = blake3::Hasher::new();

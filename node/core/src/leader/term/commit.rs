@@ -173,6 +173,7 @@ impl JobRun<'_> {
             metrics.bottleneck = ledger.bottleneck();
             metrics.episode_stats = Some(ledger.take_episode_stats());
             metrics.lowest_rewards.clone_from(ledger.lowest_rewards_of_batch());
+            metrics.limit_rewards = ledger.limit_rewards_of_batch();
             metrics.unused = Some(UnusedEpisodes::between(&self.logged_counts, ledger.counts()));
             self.logged_counts = ledger.counts().clone();
         });
