@@ -83,7 +83,8 @@ engines() {
   mkdir -p "$target/family-templates"
   cp "$STARLING_TEST_TRL_TEMPLATES"/{qwen3,qwen3_5_think,gemma4_v10}.jinja "$target/family-templates" || return
   STARLING_TEST_TEMPLATES="$target/family-templates" STARLING_TEST_PYTHON_TRANSFORMERS="$STARLING_TEST_PYTHON_ENGINE" \
-    cargo test --release --locked -p starling-gateway --test integration the_templates_of_a_directory -- --ignored || return
+    cargo test --release --locked -p starling-gateway --test integration -- --ignored \
+    the_templates_of_a_directory exports_with_every_template || return
   local family
   export STARLING_TEST_SAMPLER_MODELS=
   for family in qwen3_5 qwen3_moe gemma4; do

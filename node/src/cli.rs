@@ -345,6 +345,15 @@ pub enum JobCommand {
     /// the columns that are not used. Nothing is submitted, and no weights are loaded.
     #[command(after_help = "Example:\n  starling job preview job.toml --rows 5")]
     Preview(crate::commands::job::PreviewArgs),
+    /// Print the tasks of a source as JSON lines. The Python package compares the task sets of a study with it.
+    #[command(hide = true)]
+    Rows {
+        /// The value of a task set's `train` or `heldout`, in JSON.
+        source: String,
+        /// Of a dataset with several splits, read the held-out one.
+        #[arg(long)]
+        heldout: bool,
+    },
     /// Evaluate a model on tasks without training it, and print the mean reward and pass@k. The evaluation waits for
     /// jobs that are running on the model.
     #[command(

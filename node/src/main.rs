@@ -65,12 +65,14 @@ fn main() -> ExitCode {
         }
         _ => BoxMakeWriter::new(std::io::stderr),
     };
+    // A service's log also goes into a file.
+    let is_terminal = std::io::stderr().is_terminal() && !matches!(cli.command, Command::Service(ServiceCommand::Run));
     tracing_subscriber::fmt()
         .with_env_filter(
             tracing_subscriber::EnvFilter::try_from_env("STARLING_LOG").unwrap_or_else(|_unset| usual.into()),
         )
         .with_writer(writer)
-        .with_ansi(has_colours(std::io::stderr().is_terminal(), std::env::var_os("NO_COLOR").as_deref()))
+        .with_ansi(has_colours(is_terminal, std::env::var_os("NO_COLOR").as_deref()))
         .init();
     if let Err(error) = raised {
         tracing::warn!(%error, "the limit of open files stays as it is");
@@ -115,7 +117,9 @@ fn has_colours(is_terminal: bool, no_color: Option<&OsStr>) -> bool {
 fn fail(error: &anyhow::Error, as_json: bool) -> ExitCode {
     let printed = as_json && print_json_error(error).is_ok();
     if !printed {
-        eprintln!("starling: {}", harmless(&format!("{error:#}")));
+        let line = format!("starling: {}\n", harmless(&format!("{error:#}")));
+        log_queue::copy_to_file(line.as_bytes());
+        eprint!("{line}");
     }
     if error.chain().any(|cause| cause.is::<BadInput>()) { ExitCode::from(2) } else { ExitCode::FAILURE }
 }
@@ -151,6 +155,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Service(ServiceCommand::Uninstall) => service::uninstall(&data()?, json)?,
         Command::Service(ServiceCommand::Run) => {
             let data = DataDir::open(Some(&std::path::absolute(data()?.path())?))?;
+            service::keep_log(&data);
             let (args, ticket) = service::load(&data).map_err(BadInput::wrap)?;
             Box::pin(run_node(&data, &args, ticket)).await?;
         }
@@ -186,6 +191,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Job(JobCommand::Submit { file, check_prompts }) => {
             job::submit(&client()?, &file, check_prompts, json).await?
         }
+        Command::Job(JobCommand::Rows { source, heldout }) => job::rows(&source, heldout).await?,
         Command::Job(JobCommand::Preview(args)) => job::preview(&client()?, &args, json).await?,
         Command::Job(JobCommand::Evaluate(asked)) => job::evaluate(&client()?, asked, json).await?,
         Command::Job(JobCommand::Watch { job: id }) => job::watch(&client()?, id.as_deref(), json).await?,

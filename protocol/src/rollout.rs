@@ -215,6 +215,11 @@ pub struct Rollout {
     /// Its calls that volunteers were not allowed to take.
     #[serde(default)]
     pub excluded_calls: ExcludedCalls,
+    /// The messages and tools of its calls, compressed by the gateway. Only exports read them. Empty in the control API,
+    /// from a gateway of release 0.5.0 or older, and if the envelope has no room for them.
+    #[serde(default, with = "serde_bytes")]
+    #[schemars(with = "Vec<u8>")]
+    pub message_log: Vec<u8>,
 }
 
 /// Why a rollout is refused. Permanent; the gateway that sealed it is at fault.
@@ -475,6 +480,7 @@ impl Rollout {
             masked: false,
             grammars: Vec::new(),
             excluded_calls: ExcludedCalls::default(),
+            message_log: Vec::new(),
             lease: assignment.signature.clone(),
         }
     }
@@ -543,6 +549,10 @@ impl Rollout {
             Some(Ok(bytes)) => bytes,
             Some(Err(_)) | None => Envelope::signed(ENVELOPE_VERSION_WHOLE, encode(self), signer),
         };
+        if bytes.len() > ROLLOUT_LEN_BYTES_MAX && !self.message_log.is_empty() {
+            // An episode's room is counted in tokens, and its messages must not keep it from training.
+            return Self { message_log: Vec::new(), ..self.clone() }.seal_for(signer, revision);
+        }
         if bytes.len() > ROLLOUT_LEN_BYTES_MAX {
             bytes = as_tree(Tree::of(&self.timelines))?;
         }

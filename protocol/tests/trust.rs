@@ -95,6 +95,7 @@ fn episode() -> Rollout {
         masked: false,
         grammars: Vec::new(),
         excluded_calls: Default::default(),
+        message_log: Vec::new(),
         lease: None,
     };
     rollout.lease = Some(lease(&rollout, LEADER));
@@ -151,6 +152,14 @@ fn former(rollout: Rollout) -> Result<VerifiedRollout, RolloutError> {
 fn an_honest_episode_verifies_and_names_who_leased_it() {
     let v = verified(&episode()).unwrap();
     assert_eq!((v.leased_by(), v.is_of_former_release), (Some(LEADER.0), false));
+}
+
+#[test]
+fn a_rollout_keeps_its_messages_unless_they_do_not_fit() {
+    for (len_bytes, kept) in [(1000, 1000), (4 << 20, 0)] {
+        let rollout = Rollout { message_log: vec![7; len_bytes], ..episode() };
+        assert_eq!(verified(&rollout).unwrap().rollout.message_log.len(), kept);
+    }
 }
 
 #[test]

@@ -87,11 +87,11 @@ class JobFiles:
             table = dict(given)
             for split in ("train", "heldout"):
                 if given.get(split) is not None:
-                    table[split] = self._source(given[split], f"transcripts.{split}", f"transcripts.{split}")
+                    table[split] = self.source(given[split], f"transcripts.{split}", f"transcripts.{split}")
         else:
-            table = {"train": self._source(given, "transcripts.train", "transcripts")}
+            table = {"train": self.source(given, "transcripts.train", "transcripts")}
         if heldout is not None:
-            table["heldout"] = self._source(heldout, "transcripts.heldout", "heldout")
+            table["heldout"] = self.source(heldout, "transcripts.heldout", "heldout")
         return table
 
     def task_tables(self, tasks: Any, heldout: Source | None, needs_prompt: bool) -> list[dict[str, Any]]:
@@ -105,7 +105,7 @@ class JobFiles:
             for split, source, lone_argument in (("train", one.train, "tasks"), ("heldout", one.heldout, "heldout")):
                 if source is not None:
                     argument = f"{one.name}.{split}" if are_sets else lone_argument
-                    table[split] = self._source(source, f"tasks[{number}].{split}", argument, needs_prompt)
+                    table[split] = self.source(source, f"tasks[{number}].{split}", argument, needs_prompt)
             tables.append(table)
         return tables
 
@@ -126,7 +126,8 @@ class JobFiles:
         earlier = "" if failure.same_id_line is None else f", as in row {failure.same_id_line - 1}"
         return error_in(argument, f"{argument}: row {row}: {failure.problem}{earlier}", row)
 
-    def _source(self, source: Source, field: str, argument: str, needs_prompt: bool = False) -> Any:
+    def source(self, source: Source, field: str, argument: str, needs_prompt: bool = False) -> Any:
+        """The value of the job's `field` for a source. Rows are written into a file beside the job."""
         if isinstance(source, (str, os.PathLike)):
             return _location(source)
         if isinstance(source, Mapping):

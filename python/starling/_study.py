@@ -16,7 +16,7 @@ from ._locks import lock
 from ._rows import iterable
 from ._study_jobs import Prune, StudyJobs, Trial, compared_scores
 from ._study_report import T_QUANTILES, Conclusion, concluded, report
-from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints, formulas_in
+from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints, formulas_in, refuse_shared_tasks
 from .settings import Model, Source, StudySettings, Unpack
 
 __all__ = ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
@@ -77,6 +77,8 @@ class Study:
 
     def __init__(self, directory: Path, settings: dict[str, Any], budget: int, seeds: int) -> None:
         self.report, self._file = directory / "report.md", directory / "study.json"
+        if not self._file.exists():
+            refuse_shared_tasks(settings)
         self._fingerprints = fingerprints({**settings, "budget": budget, "seeds": seeds})
         self._test, self._settings, self._budget, self._seeds = settings.pop("test"), settings, budget, seeds
         self._read()

@@ -7,6 +7,8 @@ import hashlib
 import inspect
 import json
 import os
+import re
+import subprocess
 import tempfile
 from collections.abc import Mapping
 from pathlib import Path
@@ -15,6 +17,8 @@ from typing import Any
 from ._agent import Tool
 from ._errors import Error
 from ._formulas import INPUTS, lines_of
+from ._job_file import JobFiles
+from ._node import program
 from ._rows import write_rows
 from ._training import TOOL_ARGUMENTS
 
@@ -78,38 +82,58 @@ def episodes_max(settings: Mapping[str, Any]) -> int:
 
 
 def fingerprints(settings: Mapping[str, Any]) -> dict[str, str]:
-    """A hash of each setting. Test tasks that also train or choose are refused."""
-    hashes = {name: _row_hashes(name, settings[name]) for name in SETS}
-    rows = {name: of_bytes for name, (of_bytes, _) in hashes.items()}
-    values = {name: of_values for name, (_, of_values) in hashes.items()}
-    for name in ("tasks", "heldout"):
-        if shared := len(values["test"] & values[name]):
-            raise Error(f"test: expected tasks that no trial sees, got {shared} that `{name}` has too")
+    """A hash of each setting."""
+    rows = {name: _line_hashes(name, settings[name]) for name in SETS}
     texts = {key: json.dumps(value, sort_keys=True, default=_described) for key, value in {**settings, **rows}.items()}
     return {key: _hash(text.encode()) for key, text in texts.items() if key not in _OF_MACHINE}
 
 
-def _row_hashes(name: str, source: Any) -> tuple[list[str], set[str]]:
-    """The hashes of the rows as they are written, which journals keep, and of their values.
+def refuse_shared_tasks(settings: Mapping[str, Any]) -> None:
+    """Refuses test tasks that also train or choose."""
+    test = _value_hashes("test", settings["test"])
+    for name in ("tasks", "heldout"):
+        if shared := len(test & _value_hashes(name, settings[name])):
+            raise Error(f"test: expected tasks that no trial sees, got {shared} that `{name}` has too")
 
-    Only the node reads other formats than JSON lines, so such a source counts as one row.
-    """
+
+def _line_hashes(name: str, source: Any) -> list[str]:
+    """The hashes of the rows as they are written, which journals keep. Any other source than JSON lines counts as one row."""
     if isinstance(source, list):
         with tempfile.TemporaryDirectory(prefix="starling-") as directory:
             write_rows(source, Path(directory, "rows.jsonl"), name, False)
-            return _row_hashes(name, Path(directory, "rows.jsonl"))
+            return _line_hashes(name, Path(directory, "rows.jsonl"))
     if isinstance(source, Mapping) or not os.path.isfile(source):
-        return [str(source)], {str(source)}
+        return [str(source)]
     with open(source, "rb") as file:
         lines = [_hash(line.strip()) for line in file if line.strip()]
-    of_bytes = lines if str(source).endswith(".jsonl") else [_hash("".join(lines).encode())]
+    return lines if str(source).endswith(".jsonl") else [_hash("".join(lines).encode())]
+
+
+def _value_hashes(name: str, source: Any) -> set[str]:
+    """The hashes of the tasks that a job reads from `source`, however they are written."""
+    with tempfile.TemporaryDirectory(prefix="starling-") as directory, tempfile.TemporaryFile() as lines:
+        table = JobFiles(Path(directory)).source(source, name, name)
+        # The first trial reports a file that is missing.
+        if isinstance(table, str) and os.path.isabs(table) and not os.path.exists(table):
+            return {table}
+        words = [program(), "job", "rows", *([] if name == "tasks" else ["--heldout"]), "--", json.dumps(table, default=os.fspath)]
+        done = subprocess.run(words, cwd=directory, stdin=subprocess.DEVNULL, stdout=lines, stderr=subprocess.PIPE, check=False)
+        if done.returncode:
+            raise Error(f"{name}: {done.stderr.decode(errors='replace').strip().rpartition('starling: ')[2]}")
+        lines.seek(0)
+        return {_value_hash(line) for line in lines if line.strip()}
+
+
+def _value_hash(line: bytes) -> str:
     try:
-        # `Dataset.to_json` writes JSON lines under any name.
-        with open(source, "rb") as file:
-            rows = (json.loads(line, parse_float=_number, object_hook=_without_nulls) for line in file if line.strip())
-            return of_bytes, {_hash(json.dumps(row, sort_keys=True).encode()) for row in rows}
+        row = json.loads(line, parse_float=_number, object_hook=_without_nulls)
     except ValueError:
-        return of_bytes, set(of_bytes)
+        # The first trial reports it, with the number of its line.
+        return _hash(line)
+    # A row without an id gets its position as one, which differs between the sets.
+    if isinstance(row, dict) and re.fullmatch(r"row-\d{6,}", str(row.get("id"))):
+        del row["id"]
+    return _hash(json.dumps(row, sort_keys=True).encode())
 
 
 def _number(text: str) -> float:

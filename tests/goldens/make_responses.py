@@ -22,7 +22,12 @@ CASES = [
     (NAMED, "kv-lines", {"kv_sep": "=", "value_parser": LENIENT}, ["<call f>\n a = 1\nnothing\nb=x=y\n</call>"]),
     (LISTED, "json", {}, ['<calls>:[{"name": "f", "arguments": {}}, {"name": "g", "arguments": {"a": null}}]</calls>']),
     (LISTED, "python-call-list", {},
-     [r"<calls>[a.b(c='\'\n\u00e9', d=[None, {'e': True}], f=-1.5), g()]</calls>", "<calls>[f(1)]</calls>"]),
+     [r"<calls>[a.b(c='\'\n\u00e9', d=[None, {'e': True}], f=-1.5), g()]</calls>", "<calls>[f(1)]</calls>",
+      *(f"<calls>[f({arguments})]</calls>" for arguments in [
+          "a=1,", "a=[1,]", "a='it's'", "a=(1, 2)", "a=.5", "a=01", "a=1, a=2", "a={'b': 1, 'b': 2}", "a={1: 2}", "a='b\nc'", r"a='\d'",
+          r"a='\x41'", "a='b' 'c'", "a=9007199254740992", "a=1e999", r"a='\ud83d'", "a-=1",
+          "a = -9007199254740991 , b-c=2E+1, d=null, e='\t\"', " + r"f='\/\ud83d\ude00'"]),
+      "<calls>f(a=1)</calls>", "<calls>[f(),]</calls>"]),
     ({**NAMED, "open": "<call>", "open_pattern": None, "close": None, "close_pattern": r"(?<=\})@(?P<name>\w+)<end>"}, "json", {},
      ['<call>{"a": "@b"}@f']),
 ]

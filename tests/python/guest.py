@@ -9,6 +9,8 @@ import signal
 import subprocess
 import time
 import unittest
+import urllib.error
+import urllib.request
 
 from journey import REPOSITORY, ROWS, Case, _node, command, correct
 
@@ -101,6 +103,30 @@ class Service(Case):
 
         self.assertEqual([json.loads(run(*service, "uninstall").stdout)["file"] for _ in range(2)], [str(unit), None])
         self.assertEqual([*self.out.rglob("starling.service"), *self.out.rglob("service.json")], [])
+
+    def test_the_service_starts_with_the_settings_of_its_installation(self):
+        self.out.mkdir()
+        link, data, token = self.out / "starling", self.out / "data", "t" * 32
+        link.symlink_to(_node.program())
+
+        def install(*words):
+            variables = {"XDG_CONFIG_HOME": str(self.out), "STARLING_HTTP_TOKEN": token, "STARLING_LOG": "info", "USER": "nobody"}
+            words = ["starling", "--data", data, "service", "install", "--device", "cpu", *OPTIONS, "--", *words]
+            environment = {**os.environ, **variables, "PATH": str(self.out)}
+            return subprocess.run(words, env=environment, capture_output=True, text=True, check=False)
+
+        brief = command("ticket", "--for", "1s")["ticket"]
+        time.sleep(1.1)
+        refused = install(brief)
+        self.assertEqual((refused.returncode, "got one that ended at" in refused.stderr, (self.out / "systemd").exists()), (2, True, False))
+        self.assertRegex(install(command("ticket")["ticket"]).stdout, "(?s)The ticket ends at .*STARLING_LOG.*loginctl enable-linger")
+        self.assertIn(f'"{link}"', (self.out / "systemd/user/starling.service").read_text())
+        Node(self, data, program=[link, "--data", data, "service", "run"])
+        with self.assertRaisesRegex(urllib.error.HTTPError, "401"):
+            urllib.request.urlopen(json.loads((data / "node.json").read_text())["http"] + "/v1/models")
+        # A second node on the directory fails, and the log has its error.
+        subprocess.run([link, "--data", data, "service", "run"], capture_output=True, check=False)
+        self.assertRegex((data / "node.log").read_text(), "(?s)INFO.*\nstarling: ")
 
 
 class Log(Case):

@@ -179,10 +179,14 @@ class Exports(unittest.TestCase):
 
             def chat(messages, expected):
                 prompt = post(f"{address}/apply-template", {"messages": messages, "tools": TOOLS})["prompt"]
+                # The server keeps only a tool's name, description and parameters. The export says so, and nothing else differs.
+                self.assertNotIn('"return"', prompt)
+                prompt = prompt.replace("}\nTo call one", ',"return":{"type":"string"}}\nTo call one')
                 self.assertEqual(post(f"{address}/tokenize", {"content": prompt, "add_special": True})["tokens"], expected, prompt)
                 return ask(address, messages)
 
             self.check("llama.cpp", chat)
+        self.assertIn("leave a tool's `return` schema out", (self.EXPORT / "Modelfile").read_text())
 
 
 if __name__ == "__main__":

@@ -91,6 +91,21 @@ class Studies(Case):
         for key, value in {"reward": lambda **_: [1], "heldout": SHUFFLED[:9], "budget": 999}.items():
             self.assertRaisesRegex(starling.Error, f"^{key}: expected what the study", self.study, **{key: value})
 
+    def test_shared_tasks_are_found_in_every_kind_of_source(self):
+        (self.out / "set").mkdir(parents=True)
+        for split, prompts in {"train": "abc", "test": "dca"}.items():
+            (self.out / f"set/{split}.csv").write_text("prompt,answer\n" + "".join(f"{prompt},x\n" for prompt in prompts))
+        train, rows = self.out / "set/train.csv", [{"prompt": "b", "answer": "x"}]
+        for tasks, test, shared in [
+            (train, {"path": train}, 3),
+            (self.out / "set", self.out / "set", 2),
+            (rows, {"path": self.out / "set", "split": "train"}, 1),
+            (train, {"command": ["echo", json.dumps(rows[0])]}, 1),
+        ]:
+            self.assertRaisesRegex(starling.Error, f"got {shared} that `tasks` has too", self.study, tasks=tasks, test=test)
+        self.assertRaisesRegex(starling.Error, "^test: .*nowhere", self.study, test={"path": self.out / "set", "split": "nowhere"})
+        self.study(tasks=rows, test=self.out / "set")
+
     def test_failed_pruned_and_interrupted_trials_are_reported_and_do_not_win(self):
         def reward(completions, trainer_state, **_):
             if trainer_state.max_steps in (3, 5):

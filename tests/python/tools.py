@@ -48,7 +48,7 @@ class Tools(Scripted):
         self.assertEqual(self.results()[:3], ["6", "{'ab': 2}", "{'error': 'Tool divide not found.'}"])
         self.assertIn("unexpected keyword argument 'c'", self.results()[3])
         self.assertEqual(self.messages[-1], {"role": "assistant", "content": "Six!"})
-        counts = {"calls": 4, "failures": 2, "unknown": 1, "multiply/calls": 2, "multiply/failures": 1, "lengths/failures": 0}
+        counts = {"calls": 4, "failures": 2, "unknown": 1, "unparsed": 0, "multiply/calls": 2, "multiply/failures": 1, "lengths/failures": 0}
         self.assertEqual({name: step.metrics[f"metrics/tools/{name}"] for name in counts}, counts)
         self.assert_told("a call of the tool `multiply` failed, .* TypeError")
 
@@ -220,6 +220,8 @@ class Export(Scripted):
         self.assertEqual([summary[key] for key in ("episodes", "below_min_reward", "evaluations_left_out", "deleted")], [2, 2, 1, 0])
         rows = [json.loads(line) for line in file.read_text().splitlines()]
         self.assertEqual([(row["step"], row["reward"], row["end"]) for row in rows], [(1, 2, "done"), (2, 2, "done")])
+        self.assertEqual((summary["rows_with_other_tokens"], rows[0]["same_tokens"]), ({}, True))
+        self.assertEqual([message["role"] for message in rows[0]["messages"][:3]], ["user", "assistant", "tool"])
         (spans,) = starling.preview(model=self.job.model, transcripts=file, **NODE).sets[0]["first_rows"][0]["sequences"]
         (timeline,) = command("rollout", "show", rows[0]["rollout"])["rollout"]["timelines"]
         marked = [(token, span["trained"]) for span in spans for token in span["tokens"]]

@@ -222,6 +222,7 @@ impl Liar {
             masked: false,
             grammars: Vec::new(),
             excluded_calls: Default::default(),
+            message_log: Vec::new(),
             lease: None,
         };
         Ok(rollout.seal(&self.key)?)

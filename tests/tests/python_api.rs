@@ -96,6 +96,11 @@ async fn every_command_of_the_skill_runs() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn a_stream_ends_at_once_when_its_model_is_dropped() -> anyhow::Result<()> {
+    unittest("streams.py", &["Streams"]).await
+}
+
+#[tokio::test]
 async fn a_login_service_starts_and_a_blocked_log_holds_up_no_job() -> anyhow::Result<()> {
     if std::process::Command::new("systemd-analyze").arg("--version").output().is_err() {
         starling_fixtures::skip("systemd-analyze is not installed");

@@ -2,6 +2,7 @@
 
 use crate::api::ApiError;
 use crate::backend::GenerateStream;
+use crate::message_log::{LoggedCall, LoggedMessage};
 use crate::request::{Prompt, canonical_answer};
 use crate::settings::{Settings, tool_name};
 use crate::text::{ChatFormat, Detokenizer, Function, Piece, PlainText, StopScanner, Thinking, ToolCallParser};
@@ -32,6 +33,10 @@ impl Parsing {
         let callable = chat.tools.iter().filter(|tool| settings.may_call(tool_name(tool)));
         let tools = callable.map(|tool| (tool.clone(), chat.strict.contains(tool_name(tool)))).collect();
         Self { is_chat: true, tools, no_thinking: chat.thinking == Some(false) }
+    }
+
+    pub(crate) fn has_tools(&self) -> bool {
+        !self.tools.is_empty()
     }
 
     pub(crate) fn functions(&self) -> Vec<Function<'_>> {
@@ -73,6 +78,13 @@ pub(crate) struct ToolCall {
     /// A JSON object in the model's own spelling, or the beginning of one while the call is not complete.
     pub(crate) arguments: String,
     pub(crate) complete: bool,
+}
+
+impl ToolCall {
+    /// Whether its arguments break off, or are no JSON.
+    pub(crate) fn is_broken(&self) -> bool {
+        !self.complete && serde_json::from_str::<serde::de::IgnoredAny>(&self.arguments).is_err()
+    }
 }
 
 impl Block {
@@ -190,6 +202,24 @@ impl CompletionReader {
 
     fn has_calls(&self) -> bool {
         self.calls().next().is_some()
+    }
+
+    /// The number of calls in the finished answer that stayed text, or whose arguments are broken.
+    pub(crate) fn unparsed_calls(&self) -> usize {
+        let in_text = self.format.tool_format().opening().map_or(0, |opening| self.text().matches(opening).count());
+        in_text + usize::from(self.parser.has_refused_call()) + self.calls().filter(|call| call.is_broken()).count()
+    }
+
+    /// The answer as the agent gets it.
+    pub(crate) fn logged(&self) -> LoggedMessage {
+        let call = |call: &ToolCall| LoggedCall::new(Some(call.id.clone()), call.name.clone(), call.arguments.clone());
+        LoggedMessage {
+            role: "assistant".into(),
+            content: self.text().into_owned(),
+            reasoning_content: Some(self.reasoning().to_owned()).filter(|text| !text.is_empty()),
+            tool_calls: self.calls().map(call).collect(),
+            ..LoggedMessage::default()
+        }
     }
 
     /// Cause of the answer's end; `None` while it goes on.

@@ -50,6 +50,9 @@ pub enum BackendError {
     /// No such model on the mesh. The caller's fault.
     #[error("model {0} is not on the mesh: GET /v1/models lists those that are")]
     NoModel(ModelName),
+    /// The model was dropped during the call.
+    #[error("model {0} was dropped, so the completion cannot go on")]
+    Dropped(ModelName),
     /// No server can answer now. The same call may succeed later.
     #[error("{0}")]
     Unavailable(String),

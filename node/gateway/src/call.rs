@@ -42,7 +42,7 @@ pub(crate) enum Caller {
 
 /// A call that is being answered.
 pub(crate) struct Call {
-    inner: Arc<Inner>,
+    pub(crate) inner: Arc<Inner>,
     recording: Option<Recording>,
     waiting: Option<InFlight>,
     _images: Expansions,
@@ -376,6 +376,7 @@ impl Call {
         let mut state = episode.state();
         // The episode may have ended while the model answered, and its sealed rollout must not change.
         refuse_closed(episode, &state.stage)?;
+        let prompt = recording.logged.take().and_then(|prompt| state.log.add_prompt(prompt));
         for answer in &mut self.answers {
             let Some(end) = &answer.end else { continue };
             let info = TurnInfo {
@@ -391,6 +392,10 @@ impl Call {
             sampled.grammar = self.request.stored_grammar();
             let message = answer.canonical();
             state.tree.end_call(&recording.plan, &recording.new_prompt, sampled, &message, info);
+            state.log.add_turn(prompt.map(|prompt| (prompt, answer.logged())));
+            if self.parsing.has_tools() {
+                *state.history.unparsed_calls.get_or_insert(0) += answer.unparsed_calls();
+            }
         }
         state.last_activity = now;
         Ok(())

@@ -16,6 +16,8 @@ pub(crate) struct CallHistory {
     pub(crate) limit: Option<EpisodeEnd>,
     /// Whether a call has failed through no fault of its own, and no other was accepted since.
     pub(crate) has_mesh_failed: bool,
+    /// The tool calls that could not be parsed; `None` until a completion has been offered tools.
+    pub(crate) unparsed_calls: Option<usize>,
 }
 
 impl CallHistory {

@@ -6,6 +6,7 @@ use crate::backend::SealError;
 use crate::episode::{Episode, Stage};
 use crate::gateway::{AbortError, EndError, Gateway};
 use crate::http::Replies;
+use crate::message_log::MessageLog;
 use starling_protocol::assignment::Purpose;
 use starling_protocol::collection::CALLERS_SET;
 use starling_protocol::episode::{AgentFailure, EpisodeEnd, EpisodeOutcome};
@@ -16,6 +17,9 @@ use starling_protocol::timeline::TimelineTree;
 use starling_protocol::{EpisodeId, RolloutId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
+
+/// The metric for an episode's tool calls that could not be parsed.
+const UNPARSED_METRIC: &str = "tools/unparsed";
 
 /// An episode with its role in the whole one; `None` for the whole one itself.
 type Member<'a> = (Option<&'a str>, &'a Arc<Episode>);
@@ -108,7 +112,7 @@ impl Gateway {
         let task = format!("{}/{task_id}", episode.assignment.task.set);
         if let Some((own, others)) = rollouts.split_first_mut() {
             own.task.id = task_id;
-            own.metrics = metrics;
+            own.metrics.extend(metrics);
             for other in others {
                 let cut = task.ceil_char_boundary(task.len().saturating_sub(NAME_LEN_BYTES_MAX));
                 other.task = TaskRef { set: CALLERS_SET.into(), index: 0, id: task[cut..].to_owned() };
@@ -174,6 +178,8 @@ impl Gateway {
             let mut rollout = Rollout::begin(&member.assignment, backend.node(), member.agent.clone(), member.started);
             rollout.ended = *state.ended.get_or_insert(now);
             state.tree.fill(&mut rollout);
+            rollout.message_log = state.log.compressed();
+            rollout.metrics.extend(state.history.unparsed_calls.map(|calls| (UNPARSED_METRIC.into(), calls as f32)));
             rollout.output.clone_from(&state.output);
             rollout.reward = reward;
             rollout.ended_with = ids.iter().filter(|id| **id != member.id()).copied().collect();
@@ -235,6 +241,7 @@ impl Gateway {
             let mut state = episode.state();
             state.stage = stage;
             state.tree = TimelineTree::default();
+            state.log = MessageLog::default();
             state.images.clear();
             state.responses = ResponseStore::default();
             state.replies = Replies::default();

@@ -5,6 +5,7 @@ use crate::api::openai_responses::ResponseStore;
 use crate::call_history::CallHistory;
 use crate::gateway::EndError;
 use crate::http::{KeyLimits, KeyUse, Replies};
+use crate::message_log::MessageLog;
 use crate::role_bindings::{RoleBindings, RoleTarget};
 use crate::room::{Need, Reserved};
 use crate::text::ChatFormat;
@@ -70,6 +71,7 @@ pub(crate) struct EpisodeOptions {
 pub(crate) struct EpisodeState {
     pub(crate) stage: Stage,
     pub(crate) tree: TimelineTree,
+    pub(crate) log: MessageLog,
     /// Those of its calls, which the holders of its rollout will fetch.
     pub(crate) images: Images,
     /// Time of the first end, kept so that an end that is tried again seals the same bytes.
@@ -134,6 +136,7 @@ impl Episode {
             state: Mutex::new(EpisodeState {
                 stage: Stage::Open,
                 tree,
+                log: MessageLog::default(),
                 history,
                 images: Images::new(),
                 ended: None,

@@ -199,6 +199,8 @@ pub(crate) struct Inner {
     pub(crate) keys: HashMap<Hash, Arc<KeyUse>>,
     /// Stored conversations of callers outside an episode.
     pub(crate) responses: Mutex<ResponseStore>,
+    /// Turns true when the node is about to close its connections.
+    pub(crate) stopped: tokio::sync::watch::Sender<bool>,
     episodes: Mutex<EpisodeTable>,
 }
 
@@ -226,7 +228,13 @@ impl Gateway {
         let (responses, episodes) = (Mutex::default(), Mutex::default());
         let keys = config.keys.iter().map(|k| (hash(&k.key), Arc::new(KeyUse::new(k.limits)))).collect();
         let (judge, level) = (OnceLock::new(), OnceLock::new());
-        Self(Arc::new(Inner { backend, config, in_flight, arriving, judge, level, keys, responses, episodes }))
+        let stopped = tokio::sync::watch::Sender::new(false);
+        Self(Arc::new(Inner { backend, config, in_flight, arriving, judge, level, keys, responses, stopped, episodes }))
+    }
+
+    /// Ends all streams with an error that says that the node stops, while they can still be written.
+    pub fn end_streams(&self) {
+        self.0.stopped.send_replace(true);
     }
 
     /// Sets the judge that scores answers to applications; only the first one counts.

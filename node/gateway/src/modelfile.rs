@@ -15,11 +15,21 @@ const TOOL: &str = "starlingtool";
 const CALLED: &str = "starlingcalled";
 const ARGUMENT: &str = "starlingargument";
 
+/// Begins the lines of a `Modelfile` that the export also shows to its user.
+pub const MODELFILE_NOTE: &str = "# Note: ";
+const NEEDS_GGUF: &str = "from release 0.34.1 on, Ollama imports no adapters, and safetensors only where it has MLX; \
+    for Ollama, export with the format `gguf` and without `adapter`";
+const DROPS_RETURN: &str = "if the model was trained with tools that have a return type, llama.cpp's server and Ollama \
+    will give it other prompts, because they leave a tool's `return` schema out";
+
 /// The `Modelfile` for a directory with the model. It has a template if the model's own puts fixed text around messages,
 /// tools and calls with JSON arguments; otherwise Ollama chooses one. `weights` has its `FROM` and `ADAPTER` lines.
 #[must_use]
 pub fn modelfile(format: &ChatFormat, weights: &str) -> String {
-    let mut file = format!("# Import this directory with `ollama create NAME`.\n{weights}\n");
+    let is_one_gguf = weights.ends_with(".gguf") && weights.lines().count() == 1;
+    let notes = [(!is_one_gguf).then_some(NEEDS_GGUF), renders_return(format).then_some(DROPS_RETURN)];
+    let notes: String = notes.into_iter().flatten().flat_map(|note| [MODELFILE_NOTE, note, "\n"]).collect();
+    let mut file = format!("# Import this directory with `ollama create NAME`.\n{notes}{weights}\n");
     let Some(template) = template(format) else { return file };
     let _ = writeln!(file, "TEMPLATE \"\"\"{template}\"\"\"");
     let stops = format.stop_ids().iter().filter_map(|id| format.special(*id));
@@ -29,16 +39,26 @@ pub fn modelfile(format: &ChatFormat, weights: &str) -> String {
     file
 }
 
+fn render(format: &ChatFormat, messages: &[&Value], tools: &[Value]) -> Option<String> {
+    let body = json!({ "model": "", "messages": messages, "tools": tools }).to_string();
+    let conversation = chat_of(body.as_bytes()).ok()?.conversation(format);
+    format.render_full(&conversation.messages, &conversation.context, true).ok()
+}
+
+/// Whether prompts have the schema of a tool's result, which `Tool.of` and transformers write for a return type.
+fn renders_return(format: &ChatFormat) -> bool {
+    let result = json!({ "type": "string", "description": RESULT });
+    let function = json!({ "name": TOOL, "description": "", "parameters": {}, "return": result });
+    let (user, tool) = (json!({ "role": "user", "content": USER }), json!({ "type": "function", "function": function }));
+    render(format, &[&user], &[tool]).is_some_and(|prompt| prompt.contains(RESULT))
+}
+
 fn template(format: &ChatFormat) -> Option<String> {
     let say = |role: &str, text: &str| json!({ "role": role, "content": text });
     let (system, user, answer) = (say("system", SYSTEM), say("user", USER), say("assistant", ANSWER));
     let tool = |name: &str| json!({ "type": "function", "function": { "name": name, "parameters": {} } });
     let tools = [tool(&format!("{TOOL}1")), tool(&format!("{TOOL}2"))];
-    let render = |messages: &[&Value], tools: &[Value]| {
-        let body = json!({ "model": "", "messages": messages, "tools": tools }).to_string();
-        let conversation = chat_of(body.as_bytes()).ok()?.conversation(format);
-        format.render_full(&conversation.messages, &conversation.context, true).ok()
-    };
+    let render = |messages: &[&Value], tools: &[Value]| render(format, messages, tools);
     let [_, to_answer, to_user, to_prompt] = between(&render(&[&user, &answer, &user], &[])?, [USER, ANSWER, USER])?;
 
     // The text before the first message of the user, with and without tools and a system message.

@@ -1,6 +1,7 @@
 //! Requests in the form that all APIs share: a prompt and settings. Each API has a parser into this and a renderer of
 //! [`crate::answer::CompletionReader`]; the code between them does not know the API.
 
+mod call_ids;
 mod images;
 mod tools_as_text;
 
@@ -74,7 +75,7 @@ pub(crate) enum Role {
 
 impl Role {
     /// The role's name in templates and timelines.
-    fn name(self) -> &'static str {
+    pub(crate) fn name(self) -> &'static str {
         match self {
             Self::System => "system",
             Self::User => "user",
@@ -214,6 +215,7 @@ impl<'a> Chat<'a> {
     pub(crate) fn conversation(mut self, format: &ChatFormat) -> Conversation<'a> {
         self.tools.retain(|tool| tool.get(INTRODUCED).is_none());
         let (support, tool_format) = (format.tool_support(!self.tools.is_empty()), format.tool_format());
+        self.match_results(support.short_ids);
         if !support.results {
             self.quote_results();
         } else if format.drops_images_of_results() {

@@ -67,7 +67,9 @@ pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, Transcr
         return Err(TranscriptError::Refused(format!("column `{name}`: {NOT_IN_TRANSCRIPTS}")));
     }
     let sequences = match content {
-        Content::Text { prompt, completion } => vec![of_texts(format, &prompt, &completion, &mut notes)?],
+        Content::Text { prompt, completion, is_truncated } => {
+            vec![of_texts(format, &prompt, &completion, is_truncated, &mut notes)?]
+        }
         Content::Chat { answers, .. } if answers.is_empty() => {
             notes.insert(Note::Skipped(TranscriptError::NoAnswer.to_string()));
             Vec::new()
@@ -120,10 +122,12 @@ fn of_texts(
     format: &ChatFormat,
     prompt: &str,
     completion: &str,
+    is_truncated: bool,
     notes: &mut BTreeSet<Note>,
 ) -> Result<TokenSequence, TranscriptError> {
     let named = format.named_tokens().iter().find(|(name, _)| name == "eos_token");
     let end = named.map_or_else(|| format.decode_all(&format.stop_ids()[..1]), |(_, text)| text.clone());
+    let end = if is_truncated { String::new() } else { end };
     let tokens = encode_text(format, &[prompt, completion.strip_suffix(&end).unwrap_or(completion), &end].concat())?;
     // Nothing predicts the first token.
     let start = encode_text(format, prompt)?.iter().zip(&tokens).take_while(|(a, b)| a == b).count().max(1);

@@ -5,6 +5,7 @@ use crate::call::{Caller, refuse_closed};
 use crate::episode::{Episode, InFlight};
 use crate::expansion::Expansions;
 use crate::gateway::Inner;
+use crate::message_log::LoggedPrompt;
 use crate::request::{Chat, Conversation, Prompt};
 use crate::role_bindings::RoleTarget;
 use crate::text::ChatFormat;
@@ -27,6 +28,8 @@ pub(crate) struct Recording {
     pub(crate) agent: String,
     pub(crate) plan: CallPlan,
     pub(crate) new_prompt: Vec<u32>,
+    /// `None` for a prompt that is no conversation.
+    pub(crate) logged: Option<LoggedPrompt>,
     pub(crate) closed: tokio::sync::watch::Receiver<bool>,
 }
 
@@ -120,6 +123,7 @@ impl Target {
             images.keep_in(&mut state.images)?;
             Ok::<_, ApiError>(state.tree.begin_call(root, messages))
         };
+        let logged = if let Prompt::Chat(chat) = &prompt { Some(LoggedPrompt::of(chat)) } else { None };
         let (mut plan, new_prompt) = match prompt {
             Prompt::Chat(chat) => {
                 let conversation = chat.conversation(&self.format);
@@ -151,7 +155,7 @@ impl Target {
         Ok(Prepared {
             prompt,
             spans: plan.images.clone(),
-            recording: Some(Recording { in_flight, agent: agent.clone(), plan, new_prompt, closed }),
+            recording: Some(Recording { in_flight, agent: agent.clone(), plan, new_prompt, logged, closed }),
         })
     }
 

@@ -11,6 +11,8 @@ mod splits;
 mod table;
 mod text;
 
+pub use dataset::{HELDOUT, TRAIN};
+
 use crate::http_client::{client_for, explain};
 use crate::hub::{HubName, RepositoryKind, Snapshot};
 use crate::task_file::Sink;

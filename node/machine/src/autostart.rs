@@ -2,7 +2,7 @@
 //!
 //! Windows gets a startup entry and not a service, because a service would not see the user's input.
 
-use crate::{Os, files};
+use crate::{Os, files, programs};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
@@ -22,6 +22,26 @@ pub const STOP_NOW: &str = match Os::CURRENT {
     Os::MacOs => "run `launchctl remove org.starling.node`",
     Os::Windows => "press Ctrl-C in its window",
 };
+
+/// Whether the system writes the command's output into the `log` of [`install`].
+pub const WRITES_LOG: bool = matches!(Os::CURRENT, Os::MacOs);
+
+/// Whether systemd will stop the command when its user's last session ends, such as one over SSH.
+#[must_use]
+pub fn needs_lingering() -> bool {
+    let lingers = std::env::var_os("USER").is_some_and(|user| Path::new("/var/lib/systemd/linger").join(user).exists());
+    Os::CURRENT == Os::Linux && !lingers
+}
+
+/// The path by which the user called this program. If that is a link, an upgrade may point it to another file.
+///
+/// # Errors
+/// If the system does not know the program's file.
+pub fn program_as_called() -> io::Result<PathBuf> {
+    let file = std::env::current_exe()?;
+    let called = std::env::args_os().next().and_then(|word| std::path::absolute(programs::in_path(word.to_str()?)?).ok());
+    Ok(called.filter(|path| path.canonicalize().ok() == file.canonicalize().ok()).unwrap_or(file))
+}
 
 fn entry_path() -> io::Result<PathBuf> {
     let home = std::env::home_dir().ok_or_else(|| io::Error::other("this user has no home directory"))?;
@@ -107,6 +127,7 @@ WantedBy=default.target
     )
 }
 
+/// Without a `ProcessType`, launchd throttles the command's use of the CPU and the disk.
 fn launch_agent(command: &[&str], log: &str) -> String {
     let string = |text: &str| {
         format!("<string>{}</string>", text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;"))
@@ -120,6 +141,7 @@ fn launch_agent(command: &[&str], log: &str) -> String {
   <key>ProgramArguments</key><array>{words}</array>
   <key>RunAtLoad</key><true/>
   <key>KeepAlive</key><dict><key>SuccessfulExit</key><false/></dict>
+  <key>ProcessType</key><string>Interactive</string>
   <key>ThrottleInterval</key><integer>60</integer>
   <key>StandardErrorPath</key>{log}
 </dict></plist>
@@ -145,6 +167,7 @@ mod tests {
         assert!(script.trim_end().ends_with(r#"/min "C:\100%% R&D\starling.exe" "D:\.""#), "{script}");
         let agent = launch_agent(&["/R&D/</string>", "run"], "log");
         assert!(agent.contains("<array><string>/R&amp;D/&lt;/string&gt;</string><string>run</string></array>"));
+        assert!(agent.contains("<key>ProcessType</key><string>Interactive</string>"));
     }
 
     #[cfg(windows)]

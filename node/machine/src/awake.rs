@@ -20,18 +20,31 @@ impl StayAwake {
     /// # Errors
     /// If the system has no power management that could be asked.
     pub fn request() -> io::Result<Self> {
-        use std::process::{Command, Stdio};
-        let words: &[&str] = if cfg!(target_os = "macos") {
-            &["caffeinate", "-i"]
-        } else {
-            std::fs::metadata("/run/systemd/seats")?;
-            &["systemd-inhibit", "--what=sleep", "--who=Starling", "--why=A training job is running"]
-        };
         // `cat` ends with its input, and so with this process.
+        if cfg!(target_os = "macos") {
+            return Self::held_by(&["caffeinate", "-i", "cat"]);
+        }
+        std::fs::metadata("/run/systemd/seats")?;
+        Self::held_by(&["systemd-inhibit", "--what=sleep", "--who=Starling", "--why=A training job is running", "cat"])
+    }
+
+    /// A request to KDE's power management, which does not tell logind when the user is idle. It prevents only the sleep
+    /// that idleness causes.
+    ///
+    /// # Errors
+    /// If KDE is not installed.
+    pub fn request_of_desktop() -> io::Result<Self> {
+        let program = crate::programs::in_path("kde-inhibit").ok_or(io::ErrorKind::NotFound)?;
+        // The program does not pass its input on, so `cat` opens that itself.
+        Self::held_by(&["sh", "-c", r#"exec "$0" --power cat /proc/$$/fd/0"#, &program.to_string_lossy()])
+    }
+
+    fn held_by(words: &[&str]) -> io::Result<Self> {
+        use std::process::{Command, Stdio};
         let mut command = Command::new(words[0]);
         // systemd's programs would report their own errors to the manager of this node's service.
         command.env_remove("NOTIFY_SOCKET");
-        command.args(&words[1..]).arg("cat").stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        command.args(&words[1..]).stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         Ok(Self { holder: command.spawn()? })
     }
 
@@ -68,6 +81,12 @@ impl StayAwake {
             Ok(true) => Ok(Self { _release: release }),
             _ => Err(io::Error::other("Windows refused the power request")),
         }
+    }
+
+    /// # Errors
+    /// Always, as the desktop of Windows follows [`Self::request`].
+    pub fn request_of_desktop() -> io::Result<Self> {
+        Err(io::ErrorKind::Unsupported.into())
     }
 
     /// Always true, as Windows refuses a request at once or never.

@@ -3,15 +3,16 @@
 use super::job;
 use anyhow::{Context, anyhow};
 use serde::Serialize;
-use serde_json::{Value, json};
 use starling_api::client::AdminClient;
 use starling_api::terminal::plain;
 use starling_api::types::episode_export::{EpisodeColumns, EpisodePageRequest, ExportedEpisode};
 use starling_api::types::jobs::JobsQuery;
 use starling_api::{BadInput, print, routes};
-use starling_gateway::text::{TranscriptCall, TranscriptMessage};
+use starling_gateway::export::{ExportedRow, RowContent, RowDifference, RowMessage};
+use starling_gateway::text::TranscriptMessage;
 use starling_protocol::NodeId;
 use starling_protocol::words::count;
+use std::collections::{BTreeMap, HashSet};
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 
@@ -37,6 +38,8 @@ struct Summary {
     episodes: usize,
     rows: usize,
     with_images: usize,
+    /// The ids of the rows that would not train as their episodes did.
+    rows_with_other_tokens: BTreeMap<RowDifference, Vec<String>>,
     evaluations_left_out: usize,
     below_min_reward: usize,
     without_completion: usize,
@@ -46,10 +49,12 @@ struct Summary {
 
 #[derive(Serialize)]
 struct Row<'a> {
-    id: String,
+    id: &'a str,
     #[serde(flatten)]
     columns: &'a EpisodeColumns,
-    messages: Vec<Value>,
+    same_tokens: bool,
+    #[serde(flatten)]
+    content: &'a RowContent,
 }
 
 /// `rollout export`. The file appears only when it is complete.
@@ -98,7 +103,7 @@ fn write_episode(
     file: &mut impl Write,
     summary: &mut Summary,
 ) -> std::io::Result<()> {
-    let ExportedEpisode { columns, conversations } = episode;
+    let ExportedEpisode { columns, conversations, rows } = episode;
     if columns.evaluation && !args.evaluations {
         summary.evaluations_left_out += 1;
     } else if args.min_reward.is_some_and(|least| columns.reward.is_none_or(|reward| reward < least)) {
@@ -108,33 +113,43 @@ fn write_episode(
     } else {
         summary.episodes += 1;
         summary.with_images += usize::from(conversations.iter().flatten().any(|message| !message.images.is_empty()));
-        // Conversations that branch share their first turns, which should train only once.
-        let mut seen_turns = std::collections::HashSet::new();
-        for (index, conversation) in conversations.iter().enumerate() {
-            let messages =
-                conversation.iter().map(|it| as_openai(it, it.turn.is_some_and(|turn| seen_turns.insert(turn))));
-            let row = Row { id: format!("{}-{index}", columns.rollout), columns, messages: messages.collect() };
-            serde_json::to_writer(&mut *file, &row)?;
+        let guessed = if rows.is_empty() { guessed_rows(conversations) } else { Vec::new() };
+        for (index, ExportedRow { content, difference }) in rows.iter().chain(&guessed).enumerate() {
+            let id = format!("{}-{index}", columns.rollout);
+            serde_json::to_writer(&mut *file, &Row { id: &id, columns, same_tokens: difference.is_none(), content })?;
             writeln!(file)?;
             summary.rows += 1;
+            if let Some(difference) = difference {
+                summary.rows_with_other_tokens.entry(*difference).or_default().push(id);
+            }
         }
     }
     Ok(())
 }
 
-fn as_openai(message: &TranscriptMessage, trains: bool) -> Value {
-    let mut written = json!({ "role": message.role, "content": message.content });
-    if !message.reasoning.is_empty() {
-        written["reasoning_content"] = message.reasoning.as_str().into();
+/// The rows for the answer of a node of release 0.5.0.
+fn guessed_rows(conversations: &[Vec<TranscriptMessage>]) -> Vec<ExportedRow> {
+    // Conversations that branch share their first turns, which should train only once.
+    let mut seen_turns = HashSet::new();
+    let row = |conversation: &Vec<TranscriptMessage>| {
+        let messages = conversation.iter().map(|it| {
+            let trains = it.turn.is_some_and(|turn| seen_turns.insert(turn));
+            RowMessage { message: it.into(), weight: (it.role == "assistant").then_some(trains.into()), truncated: false }
+        });
+        let content = RowContent::Chat { messages: messages.collect(), tools: None, chat_template_kwargs: Default::default() };
+        ExportedRow { content, difference: Some(RowDifference::Guessed) }
+    };
+    conversations.iter().map(row).collect()
+}
+
+fn cause_in_words(difference: RowDifference) -> &'static str {
+    match difference {
+        RowDifference::Images => "the episode has images",
+        RowDifference::Guessed => "the messages were guessed from the tokens, since the rollout does not keep them",
+        RowDifference::CutOff => "a limit or a stop string cut an answer off",
+        RowDifference::Spelling => "the chat template or the tokenizer writes an answer otherwise than the model did",
+        RowDifference::Refused => "fine-tuning refuses or skips it, as it does if the only answer is a broken call",
     }
-    if !message.tool_calls.is_empty() {
-        let call = |call: &TranscriptCall| json!({ "type": "function", "function": call });
-        written["tool_calls"] = message.tool_calls.iter().map(call).collect();
-    }
-    if message.role == "assistant" {
-        written["weight"] = u8::from(trains).into();
-    }
-    written
 }
 
 impl Summary {
@@ -155,6 +170,13 @@ impl Summary {
         ];
         let remarks = remarks.into_iter().filter(|(_, episodes)| *episodes > 0);
         lines.extend(remarks.map(|(what, episodes)| format!("{} {what}", count(episodes, "episode"))));
+        if !self.rows_with_other_tokens.is_empty() {
+            lines.push("these rows would not train the tokens that the model sampled, and have `same_tokens` false:".into());
+        }
+        for (difference, ids) in &self.rows_with_other_tokens {
+            let (rows, cause) = (count(ids.len(), "row"), cause_in_words(*difference));
+            lines.push(format!("  {rows} because {cause}; the first is of rollout {:.12}", ids[0]));
+        }
         lines.extend(
             self.unreachable.iter().map(|node| format!("node {} did not answer, and may store more", node.short())),
         );

@@ -1,20 +1,26 @@
 //! `starling service`: a node that starts when its user logs in.
 
 use crate::cli::{Cli, Command};
+use crate::log_queue;
 use anyhow::{Context, anyhow, bail};
 use clap::{Arg, Args, Subcommand};
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use starling_api::data_dir::DataDir;
+use starling_api::units::show_time;
 use starling_api::{BadInput, print};
 use starling_bootstrap::ticket::Ticket;
 use starling_daemon::config::args::RunArgs;
 use starling_daemon::config::settings::RunSettings;
 use starling_machine::autostart::{self, START_NOW, STOP_NOW};
+use starling_protocol::Timestamp;
 use std::ffi::OsString;
 use std::path::PathBuf;
 
 const FILE: &str = "service.json";
+const LOG: &str = "node.log";
+/// The beginnings of the variables that a node or its engines read, although they stand for no option.
+const READ_VARIABLES: [&str; 7] = ["STARLING_LOG", "CUDA_VISIBLE_", "VK_", "HF_", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
@@ -46,7 +52,7 @@ fn hide_option(arg: Arg) -> Arg {
 /// The ticket and the options may be secrets, so they are in a private file and not in the system's entry.
 #[derive(Serialize, Deserialize)]
 struct SavedService {
-    /// The command line of `starling service install`.
+    /// The command line of `starling service install`, with the options that came from variables.
     words: Vec<String>,
     /// The directory against which its relative paths are resolved.
     directory: PathBuf,
@@ -65,22 +71,73 @@ fn text(word: impl Into<OsString>) -> anyhow::Result<String> {
 pub fn install(data: &DataDir, args: &InstallArgs, json: bool) -> anyhow::Result<()> {
     RunSettings::new(&args.run, data.path()).map_err(BadInput::wrap)?;
     let ticket = args.ticket.as_deref().map(super::node::invitation).transpose()?;
-    if ticket.as_ref().zip(data.mesh()?).is_some_and(|(ticket, mesh)| ticket.network != mesh.network) {
+    let mesh = data.mesh()?;
+    if ticket.as_ref().zip(mesh.as_ref()).is_some_and(|(ticket, mesh)| ticket.network != mesh.network) {
         return Err(BadInput::wrap(anyhow!("ticket: this data directory belongs to another mesh: use another --data")));
     }
+    let ticket_ends = ticket.as_ref().and_then(|ticket| end_of(ticket, mesh.is_some()));
+    if let Some(end) = ticket_ends.filter(|end| *end < starling_api::wall_clock()) {
+        return Err(BadInput::wrap(anyhow!(
+            "ticket: expected a valid one, got one that ended at {} by this machine's clock; ask for a new one",
+            show_time(end)
+        )));
+    }
     let saved = SavedService {
-        words: std::env::args_os().map(text).collect::<anyhow::Result<_>>()?,
+        words: with_variables(std::env::args_os().map(text).collect::<anyhow::Result<_>>()?)?,
         directory: std::env::current_dir()?,
         ticket: ticket.map(|ticket| ticket.to_string()),
     };
-    let program = text(std::env::current_exe()?)?;
+    let program = text(autostart::program_as_called()?)?;
     let directory = std::path::absolute(data.path())?;
     let command = [program.as_str(), "--data", &text(&directory)?, "service", "run"];
     data.write_private_json(FILE, &saved)?;
-    let entry = autostart::install(&command, &directory.join("node.log")).context("cannot install the service")?;
-    print(json, &json!({ "file": entry }), || {
-        format!("The node will start at your next login, through {}.\nTo start it now, {START_NOW}.", entry.display())
+    let entry = autostart::install(&command, &directory.join(LOG)).context("cannot install the service")?;
+    let unsaved = unsaved_variables();
+    print(json, &json!({ "file": entry, "ticket_ends": ticket_ends, "unsaved_variables": unsaved }), || {
+        let mut lines = vec![
+            format!("The node will start at your next login, through {}.", entry.display()),
+            format!("To start it now, {START_NOW}."),
+        ];
+        lines.extend(ticket_ends.map(|end| format!("The ticket ends at {}: the node must have started by then.", show_time(end))));
+        if !unsaved.is_empty() {
+            lines.push(format!("The service will not get these variables from this terminal: {}.", unsaved.join(", ")));
+        }
+        if autostart::needs_lingering() {
+            lines.push("It stops when you log out, also of SSH. To keep it running, run `loginctl enable-linger`.".into());
+        }
+        lines.join("\n")
     })
+}
+
+/// The time from which a node no longer starts with `ticket`. One that `has_joined` needs no invitation.
+fn end_of(ticket: &Ticket, has_joined: bool) -> Option<Timestamp> {
+    let invitation = ticket.invite.as_ref().filter(|_| !has_joined).map(|invite| invite.grant.grant.expires);
+    invitation.into_iter().chain(ticket.expires_ms.map(Timestamp)).min()
+}
+
+/// The command line `words` with the options that this process got from variables, which the service will not have.
+fn with_variables(mut words: Vec<String>) -> anyhow::Result<Vec<String>> {
+    let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
+    for option in RunArgs::augment_args(clap::Command::new("")).get_arguments() {
+        let (Some(name), Some(value)) = (option.get_long(), option.get_env().and_then(std::env::var_os)) else { continue };
+        let flag = format!("--{name}");
+        if !words.iter().any(|word| word.split('=').next() == Some(&flag)) {
+            words.insert(end, format!("{flag}={}", text(value)?));
+        }
+    }
+    Ok(words)
+}
+
+fn unsaved_variables() -> Vec<String> {
+    let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
+    names.filter(|name| READ_VARIABLES.iter().any(|start| name.to_uppercase().starts_with(start))).collect()
+}
+
+/// Has the log written into the data directory too. Windows closes a service's console when the program ends.
+pub fn keep_log(data: &DataDir) {
+    if !autostart::WRITES_LOG {
+        log_queue::keep_in(data.path().join(LOG));
+    }
 }
 
 /// `service uninstall`.

@@ -670,6 +670,7 @@ fn audit_finds_episodes_that_ended_for_one_model_only(store: SharedStore) {
             masked: false,
             grammars: Vec::new(),
             excluded_calls: Default::default(),
+            message_log: Vec::new(),
             lease: None,
         };
         let sealed = rollout.seal(&Nobody).unwrap();

@@ -40,8 +40,11 @@ pub struct EpisodePage {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct ExportedEpisode {
     pub columns: EpisodeColumns,
-    /// The messages of each timeline.
+    /// The messages of each timeline, decoded from its tokens for display.
     pub conversations: Vec<Vec<starling_gateway::text::TranscriptMessage>>,
+    /// The rows for fine-tuning. A node of release 0.5.0 sends none.
+    #[serde(default)]
+    pub rows: Vec<starling_gateway::export::ExportedRow>,
 }
 
 /// What all rows of an episode have in common.

@@ -236,6 +236,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         masked: false,
         grammars: Vec::new(),
         excluded_calls: Default::default(),
+        message_log: Vec::new(),
         lease: None,
     };
     Ok(rollout.seal(signer)?)

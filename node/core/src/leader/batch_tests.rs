@@ -77,6 +77,7 @@ fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> Ac
         masked: false,
         grammars: Vec::new(),
         excluded_calls: Default::default(),
+        message_log: Vec::new(),
         lease: None,
     };
     AcceptedRollout { id: Hash::of(&[n]), rollout, scores: Vec::new(), oldest_version: PolicyVersion(3) }

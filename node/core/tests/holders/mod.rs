@@ -117,6 +117,7 @@ pub(crate) fn seal_with(n: u32, key: TestKey, image: Option<ImageId>) -> SealedR
         masked: false,
         grammars: Vec::new(),
         excluded_calls: Default::default(),
+        message_log: Vec::new(),
         lease: None,
     };
     rollout.seal(&key).unwrap()

@@ -133,5 +133,6 @@ fn exported(format: &ChatFormat, id: RolloutId, rollout: &Rollout, step: u64) ->
         turns: rollout.turns.len(),
         metrics: serde_json::to_string(&rollout.metrics).unwrap_or_default(),
     };
-    ExportedEpisode { columns, conversations: format.transcript(&rollout.timelines, &rollout.turns) }
+    let conversations = format.transcript(&rollout.timelines, &rollout.turns);
+    ExportedEpisode { columns, conversations, rows: starling_gateway::export::rows(format, rollout) }
 }

@@ -34,7 +34,8 @@ pub(crate) async fn show(node: Node, id: RolloutPrefix) -> Result<RolloutDetails
     let id = meant(&**node.core.store(), &id)?;
     let bytes = rollouts::get_rollout(&**node.core.store(), id).map_err(AdminError::failed)?;
     let bytes = bytes.ok_or_else(|| AdminError::missing(format!("rollout {id} is not in this node's store")))?;
-    let rollout = read_rollout(&bytes).map_err(AdminError::failed)?;
+    let mut rollout = read_rollout(&bytes).map_err(AdminError::failed)?;
+    rollout.message_log.clear();
     let (reader, read) = (node.clone(), rollout.clone());
     let used = blocking(move || use_of(&reader, id, &read)).await.map_err(AdminError::failed)?;
     let (trained, judged) = used.map_err(AdminError::failed)?;

@@ -77,7 +77,7 @@ impl Page {
 
     /// The answer of `GET /rollouts/ID` for an episode that this node ran.
     pub(super) async fn own_episode(&self, id: RolloutId) -> Result<Value, AdminError> {
-        let rollout = self.episode(id).await?;
+        let rollout = Rollout { message_log: Vec::new(), ..self.episode(id).await? };
         let format = Backend::chat_format(&*self.node.backend, &rollout.model).await;
         let messages = format.map(|format| format.transcript(&rollout.timelines, &rollout.turns)).unwrap_or_default();
         let trained = self.node.core.trained(&rollout.model, vec![id]).await.ok().and_then(|found| found[0]);

@@ -10,25 +10,39 @@ const LINGER: Duration = Duration::from_secs(30);
 #[derive(Debug, Default)]
 pub(super) struct Wakefulness {
     last_work: Option<Instant>,
-    /// A request that has failed is not repeated until the work begins anew.
-    request: Option<std::io::Result<StayAwake>>,
+    system: Request,
+    desktop: Request,
+}
+
+/// A request that has failed is not repeated until the work begins anew.
+#[derive(Debug, Default)]
+struct Request(Option<std::io::Result<StayAwake>>);
+
+impl Request {
+    /// Makes or ends the request, and returns whether it is held.
+    fn follow(&mut self, is_wanted: bool, make: fn() -> std::io::Result<StayAwake>) -> bool {
+        self.0.take_if(|_| !is_wanted);
+        is_wanted && self.0.get_or_insert_with(make).as_mut().is_ok_and(StayAwake::is_held)
+    }
 }
 
 impl Wakefulness {
     fn is_wanted(&mut self, has_work: bool, is_paused: bool, sensors: Sensors, now: Instant) -> bool {
         self.last_work = has_work.then_some(now).or(self.last_work).filter(|last| !is_paused && now - *last < LINGER);
-        let would_disturb = BLOCKS_SLEEP_BY_HAND && sensors.idle_s == Some(0);
-        self.last_work.is_some() && sensors.is_on_battery != Some(true) && !would_disturb
+        self.last_work.is_some() && sensors.is_on_battery != Some(true)
     }
 
     /// Returns whether the machine is being kept awake.
     pub(super) fn update(&mut self, has_work: bool, is_paused: bool, sensors: Sensors) -> bool {
-        if !self.is_wanted(has_work, is_paused, sensors, Instant::now()) {
-            self.request = None;
-            return false;
-        }
-        self.request.get_or_insert_with(StayAwake::request).as_mut().is_ok_and(StayAwake::is_held)
+        let is_wanted = self.is_wanted(has_work, is_paused, sensors, Instant::now());
+        let by_desktop = self.desktop.follow(is_wanted, StayAwake::request_of_desktop);
+        self.system.follow(is_wanted && !would_disturb(sensors), StayAwake::request) || by_desktop
     }
+}
+
+/// Whether a request to the system would keep a user who is at the machine from putting it to sleep.
+fn would_disturb(sensors: Sensors) -> bool {
+    BLOCKS_SLEEP_BY_HAND && sensors.idle_s == Some(0)
 }
 
 #[cfg(test)]
@@ -48,6 +62,7 @@ mod tests {
         assert!(!is_wanted(31, false, false, mains));
         assert!(is_wanted(40, true, false, mains) && !is_wanted(41, true, true, mains));
         assert!(!is_wanted(50, true, false, Sensors { is_on_battery: Some(true), ..mains }));
-        assert_eq!(is_wanted(60, true, false, Sensors { idle_s: Some(0), ..mains }), !BLOCKS_SLEEP_BY_HAND);
+        let in_use = Sensors { idle_s: Some(0), ..mains };
+        assert_eq!((is_wanted(60, true, false, in_use), would_disturb(in_use)), (true, BLOCKS_SLEEP_BY_HAND));
     }
 }

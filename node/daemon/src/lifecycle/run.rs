@@ -306,7 +306,7 @@ async fn start(
         });
         tokio::spawn(run_agents(runner, host, core.pauses(), shutdown.clone()))
     });
-    Ok((Parts { notifications, shutdown, agents, served, machine, core, mesh }, arrivals))
+    Ok((Parts { notifications, shutdown, agents, served, gateway, machine, core, mesh }, arrivals))
 }
 
 /// Says in the log every few seconds how far the store's upgrade is.

@@ -4,6 +4,7 @@ use super::systemd;
 use futures::future::OptionFuture;
 use starling_agents::RunError;
 use starling_core::NodeCore;
+use starling_gateway::Gateway;
 use starling_mesh::Mesh;
 use std::future::Future;
 use std::sync::Arc;
@@ -26,6 +27,8 @@ const STEP_LIMIT_OF_SERVICE: Duration = Duration::from_secs(20);
 const AGENTS_LIMIT: Duration = Duration::from_secs(5);
 /// Limit for answers to other nodes.
 const ANSWERS_LIMIT: Duration = Duration::from_secs(2);
+/// Streams that have not ended after this time get an error, which must be written within [`ANSWERS_LIMIT`].
+const STREAMS_LIMIT: Duration = Duration::from_secs(1);
 /// Limit for telling the peers that this node leaves, and does not just vanish.
 const GOODBYES_LIMIT: Duration = Duration::from_secs(2);
 /// Limit for the Raft groups, which write nothing at their end.
@@ -42,6 +45,7 @@ pub(crate) struct Parts {
     pub(crate) agents: Option<JoinHandle<Result<(), RunError>>>,
     /// The HTTP ports.
     pub(crate) served: JoinHandle<()>,
+    pub(crate) gateway: Gateway,
     /// The watch of the machine, which saves the traffic at its end.
     pub(crate) machine: JoinHandle<()>,
     pub(crate) core: Arc<NodeCore>,
@@ -66,6 +70,10 @@ impl Parts {
             within("sending notifications", NOTIFICATIONS_LIMIT, watch).await;
         }
         self.shutdown.cancel();
+        tokio::spawn(async move {
+            tokio::time::sleep(STREAMS_LIMIT).await;
+            self.gateway.end_streams();
+        });
         tokio::join!(
             within("agents", AGENTS_LIMIT, OptionFuture::from(self.agents)),
             within("HTTP responses", ANSWERS_LIMIT, self.served),

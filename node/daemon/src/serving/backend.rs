@@ -145,6 +145,7 @@ impl CompletionStream {
 fn backend_error(e: GenerationError) -> BackendError {
     match e {
         GenerationError::NoModel(model) => BackendError::NoModel(model),
+        GenerationError::Dropped(model) => BackendError::Dropped(model),
         GenerationError::Grammar(reason) => BackendError::Grammar(reason),
         GenerationError::Image(reason) => BackendError::Image(reason),
         GenerationError::Refused(_) => BackendError::Failed(e.to_string()),

@@ -78,3 +78,12 @@ fn flex_attention_computes_what_sdpa_does_and_leaves_its_work_to_it_when_it_fail
     let output = compare.arg("-B").arg(repository().join("tests/python/packed_attention.py")).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
+
+#[test]
+fn a_gradient_that_is_read_while_offloaded_returns_to_the_device() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(python) = crate::common::python(directory.path()) else { return };
+    let mut check = python.command(&CPU);
+    let output = check.arg("-B").arg(repository().join("tests/python/offloaded_gradient.py")).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+}

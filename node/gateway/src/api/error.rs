@@ -188,7 +188,7 @@ impl From<BackendError> for ApiError {
     fn from(e: BackendError) -> Self {
         let message = e.to_string();
         match e {
-            BackendError::NoModel(_) => {
+            BackendError::NoModel(_) | BackendError::Dropped(_) => {
                 let error = Self::field("model_not_found", "model", message);
                 Self { status: StatusCode::NOT_FOUND, ..error }
             }

@@ -3,12 +3,13 @@
 use super::ApiError;
 use crate::call::{Calls, Progress};
 use axum::body::{Body, Bytes};
-use axum::http::{HeaderValue, header};
+use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
+use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// Writes one API's events. It remembers by itself which part of the answers it has sent.
@@ -42,7 +43,8 @@ impl StreamEnd {
 pub(crate) fn stream(calls: Calls, renderer: impl Renderer, heartbeat: Duration) -> Response {
     let end = StreamEnd::default();
     let out = Vec::with_capacity(512);
-    let state = EventStream { calls, renderer, heartbeat, out, begun: false, over: false, end: end.clone() };
+    let stopped = calls.list[0].inner.stopped.subscribe();
+    let state = EventStream { calls, stopped, renderer, heartbeat, out, begun: false, over: false, end: end.clone() };
     let events = futures::stream::unfold(state, |mut state| async move {
         let bytes = state.next().await?;
         Some((Ok::<_, Infallible>(bytes), state))
@@ -59,6 +61,7 @@ pub(crate) fn stream(calls: Calls, renderer: impl Renderer, heartbeat: Duration)
 
 struct EventStream<R> {
     calls: Calls,
+    stopped: watch::Receiver<bool>,
     renderer: R,
     heartbeat: Duration,
     out: Vec<u8>,
@@ -76,7 +79,13 @@ impl<R: Renderer> EventStream<R> {
         // Only sent events count: tokens may come that are not shown, such as thoughts.
         let mut due = Instant::now() + self.heartbeat;
         while self.out.is_empty() && !self.over {
-            match tokio::time::timeout_at(due, self.calls.advance()).await {
+            let stops = || ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "engine_unavailable", "the node is stopping");
+            let advanced = tokio::select! {
+                biased;
+                Ok(_) = self.stopped.wait_for(|stopped| *stopped) => Ok(Err(stops())),
+                advanced = tokio::time::timeout_at(due, self.calls.advance()) => advanced,
+            };
+            match advanced {
                 Err(_silent) => {
                     self.renderer.heartbeat(&mut self.out);
                     due += self.heartbeat;

@@ -10,6 +10,8 @@ use std::collections::BTreeSet;
 
 /// verl's datasets have this text where an image goes.
 const VERL_MARK: &str = "<image>";
+/// Marks a message or a `completion` that a limit cut off. It gets no end token, which would teach the model to stop there.
+const TRUNCATED: &str = "truncated";
 
 /// A row, as far as it can be read without a model.
 #[derive(Debug)]
@@ -21,15 +23,23 @@ pub struct Row {
 
 #[derive(Debug)]
 pub(super) enum Content {
-    /// The body of a chat request, and the positions of the messages that train.
+    /// The body of a chat request, and the messages that train.
     Chat {
         body: String,
-        answers: Vec<usize>,
+        answers: Vec<Answer>,
     },
     Text {
         prompt: String,
         completion: String,
+        is_truncated: bool,
     },
+}
+
+/// A message that trains.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Answer {
+    pub(super) at: usize,
+    pub(super) is_truncated: bool,
 }
 
 /// The columns that have not been read yet.
@@ -135,8 +145,12 @@ impl Row {
                     ([prompt, completion].concat(), given)
                 }
                 (Err(Value::String(prompt)), Err(Value::String(completion))) => {
+                    let is_truncated = columns.take(TRUNCATED)? == true;
+                    if is_truncated {
+                        differs(Difference::Reads(TRUNCATED));
+                    }
                     return Ok(Self {
-                        content: Content::Text { prompt, completion },
+                        content: Content::Text { prompt, completion, is_truncated },
                         notes,
                         unused_columns: columns.names(),
                     });
@@ -170,8 +184,10 @@ impl Row {
         }
         let (tools, mut answers) = (tools_of(columns.take(name)?, &mut notes), Vec::new());
         for (at, message) in messages.iter_mut().enumerate() {
+            let is_truncated = message.as_object_mut().and_then(|it| it.shift_remove(TRUNCATED)) == Some(true.into());
+            notes.extend(is_truncated.then_some(Note::UnlikeTrl(Difference::Reads(TRUNCATED))));
             if as_openai(at, message, &tools, &mut notes)? && at >= given.max(1) {
-                answers.push(at);
+                answers.push(Answer { at, is_truncated });
             }
         }
         let roles: Vec<_> = messages[given..].iter().filter_map(|message| message["role"].as_str()).collect();
@@ -197,7 +213,7 @@ impl Row {
             prompt @ Value::String(_) if images > 0 => {
                 return Err(TranscriptError::value("prompt", "messages in a row with images", &prompt));
             }
-            Value::String(prompt) => Content::Text { prompt, completion: String::new() },
+            Value::String(prompt) => Content::Text { prompt, completion: String::new(), is_truncated: false },
             Value::Array(mut messages) => {
                 if takes_images {
                     place_images(&mut messages, images)?;

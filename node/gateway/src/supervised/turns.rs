@@ -1,5 +1,6 @@
 //! The tokens of a conversation, turn by turn as in an episode.
 
+use super::row::Answer;
 use super::{Difference, Note, TranscriptError};
 use crate::request::{Chat, Conversation, Message, Role};
 use crate::text::ChatFormat;
@@ -9,7 +10,7 @@ use std::collections::BTreeSet;
 /// Up to so many answers, each is rendered with its whole history at once.
 const SHORT: usize = 3;
 
-/// The sequences in which the messages at `answers` train.
+/// The sequences in which the `answers` train.
 ///
 /// Rendering each answer with all of its history takes quadratic time. So a long conversation is first rendered with
 /// only its beginning and the previous answer before each one. That result counts if it has the tokens of the whole
@@ -17,18 +18,18 @@ const SHORT: usize = 3;
 pub(super) fn tokenize(
     format: &ChatFormat,
     chat: &Chat<'_>,
-    answers: &[usize],
+    answers: &[Answer],
 ) -> Result<(Vec<TokenSequence>, BTreeSet<Note>), TranscriptError> {
     let new =
         || Turns { format, chat, sequences: Vec::new(), notes: BTreeSet::new(), previous: None, has_thoughts: false };
-    let all = new().conversation(&chat.messages[..answers.last().map_or(0, |last| last + 1)]);
+    let all = new().conversation(&chat.messages[..answers.last().map_or(0, |last| last.at + 1)]);
     let whole = format.encode(&format.render_full(&all.messages, &all.context, false)?)?;
     let is_whole = |turns: &Turns<'_>| matches!(&turns.sequences[..], [only] if whole.starts_with(&only.tokens));
     let mut turns = new();
-    let mut continues = |at: &usize| turns.add(*at, true).is_ok() && turns.sequences.len() == 1;
+    let mut continues = |answer: &Answer| turns.add(*answer, true).is_ok() && turns.sequences.len() == 1;
     if !(answers.len() > SHORT && answers.iter().all(&mut continues) && is_whole(&turns)) {
         turns = new();
-        answers.iter().try_for_each(|at| turns.add(*at, false))?;
+        answers.iter().try_for_each(|answer| turns.add(*answer, false))?;
     }
     if !is_whole(&turns) {
         turns.notes.insert(Note::UnlikeTrl(Difference::TurnByTurn));
@@ -53,8 +54,8 @@ impl<'a> Turns<'a> {
         Chat { messages: messages.to_vec(), tools, variables, thinking, ..Chat::default() }.conversation(self.format)
     }
 
-    /// Adds the answer at `at` with its prompt.
-    fn add(&mut self, at: usize, skips_history: bool) -> Result<(), TranscriptError> {
+    /// Adds an answer with its prompt.
+    fn add(&mut self, Answer { at, is_truncated }: Answer, skips_history: bool) -> Result<(), TranscriptError> {
         let (format, messages) = (self.format, &self.chat.messages);
         let first_answer = messages.iter().skip(1).position(|m| m.role == Role::Assistant).map_or(0, |at| at + 1);
         let resumed = self.previous.filter(|_| skips_history).unwrap_or(first_answer);
@@ -69,8 +70,11 @@ impl<'a> Turns<'a> {
         }
         let suffix = suffix.map(|text| before.prompt(text));
         self.notes.extend(not_rendered(&messages[self.previous.unwrap_or(0)..at], &prompt));
-        let answer =
+        let mut answer =
             self.answer(at, &prompt, &format.render_full(&with_answer.messages, &with_answer.context, false)?)?;
+        if is_truncated && answer.len() > 1 {
+            answer.pop();
+        }
         let mut sequence = self.sequences.pop_if(|_| suffix.is_some()).unwrap_or_default();
         let known = sequence.tokens.len();
         sequence.tokens.extend(format.encode(suffix.as_ref().unwrap_or(&prompt))?);

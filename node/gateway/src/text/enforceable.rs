@@ -77,7 +77,7 @@ fn details(schema: &mut Map<String, Value>) {
 }
 
 /// Calls `f` with every direct subschema of `schema`.
-fn each_part(schema: &mut Map<String, Value>, f: fn(&mut Map<String, Value>)) {
+pub(super) fn each_part(schema: &mut Map<String, Value>, f: fn(&mut Map<String, Value>)) {
     for (key, value) in schema {
         match (key.as_str(), value) {
             // These contain values, not schemas.

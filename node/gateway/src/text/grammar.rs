@@ -3,6 +3,7 @@
 //! They are written in llguidance's dialect of Lark, in which `%json` is a schema. The serving node compiles them.
 
 use super::enforceable::enforceable;
+use super::nullable;
 use super::tools::{CALL_CLOSE, CALL_OPEN, CALL_TOKEN, MISTRAL_ARGUMENTS, MISTRAL_TAG, ThoughtTags, gemma};
 use super::{ChatFormat, Thinking, ToolFormat};
 use serde_json::{Map, Value, json};
@@ -169,11 +170,14 @@ impl ChatFormat {
         }
         let mut rules = Rules(String::from("TEXT: /(?s:.*)/\n"));
         if !form.functions.is_empty() {
-            self.calls(form, &mut rules)?;
+            let schemas: Vec<_> = form.functions.iter().map(|f| f.parameters.map(nullable::spelled_out)).collect();
+            let functions = form.functions.iter().zip(&schemas);
+            let functions = functions.map(|(f, schema)| Function { parameters: schema.as_ref(), ..*f }).collect();
+            self.calls(&Form { functions, ..*form }, &mut rules)?;
         }
         if let Some(output) = form.output {
             let header = self.tool_format.headers().map(|it| self.spelled(it.answer) + " ").unwrap_or_default();
-            let schema = spaced(asked(&output.schema, output.strict), output.strict);
+            let schema = spaced(asked(&nullable::spelled_out(&output.schema), output.strict), output.strict);
             rules.add("output", &format!("{header}%json {schema}"));
         }
         let answer = match (form.functions.is_empty(), form.output) {

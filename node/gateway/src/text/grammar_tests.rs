@@ -428,6 +428,33 @@ fn strict_tools_bind_calls_and_leave_text_free() {
 }
 
 #[test]
+fn every_grammar_allows_null_where_a_schema_is_nullable() {
+    let properties = json!({
+        "a": { "type": "string", "nullable": true },
+        "b": { "type": "string", "enum": ["x"], "nullable": true },
+        "c": { "anyOf": [{ "type": "integer" }, { "type": "array" }], "nullable": true },
+        "d": { "type": "array", "items": { "type": ["integer", "string"], "nullable": true } },
+        "nullable": { "type": "boolean" },
+    });
+    let schema = json!({ "type": "object", "properties": properties, "required": ["a", "b", "c", "d", "nullable"] });
+    let arguments = json!({ "a": null, "b": null, "c": null, "d": [null], "nullable": true });
+    let marks = ["<tool_call>", "", "<function=", MINICPM, GEMMA, "<arg_key>", "<|tool_call_start|>", "<function_calls>"];
+    for (mark, strict) in marks.into_iter().flat_map(|mark| [(mark, false), (mark, true)]) {
+        let model = model(mark, &[]);
+        let functions = vec![Function { name: "f", parameters: Some(&schema), strict }];
+        let form = Form { functions, must_call: true, ..Form::default() };
+        let text = model.format.tool_format.write(&[("f", &arguments)]);
+        let (mut at, ids) = (model.begin(&form), model.format.encode(&text).unwrap());
+        for (index, id) in ids.iter().enumerate() {
+            assert!(at.next().unwrap().to_list().contains(id), "strict: {strict}, token {index} of {text}");
+            at.advance(*id);
+        }
+        let (calls, ..) = calls(&model.read(&ids, &form));
+        assert_eq!(serde_json::from_str::<Value>(&calls[0].1).unwrap(), arguments, "strict: {strict}, {text}");
+    }
+}
+
+#[test]
 fn an_answer_may_call_or_be_json_where_both_are_asked_for() {
     let model = byte_model();
     let output = Output {

@@ -8,6 +8,7 @@ mod enforceable;
 mod gemma_grammar;
 mod grammar;
 mod jinja2;
+mod nullable;
 mod probe;
 mod python;
 mod pythonic_grammar;
@@ -39,6 +40,7 @@ pub use tools::{
     EmbeddedFormat, GemmaFormat, HermesFormat, JsonFormat, Piece, PlainText, ThoughtTags, Thoughts, ToolCallParser,
     ToolFormat, XmlFormat,
 };
+pub(crate) use transcript::{IMAGE, sampled};
 pub use transcript::{TranscriptCall, TranscriptMessage};
 
 use detokenize::ByteTable;
@@ -127,6 +129,8 @@ pub struct ChatFormat {
     tokenizer: Tokenizer,
     template: Arc<Template>,
     has_response_template: bool,
+    /// Whether the calls of the response template have a syntax that tells strings from other values.
+    response_quotes_strings: bool,
     bytes: Option<ByteTable>,
     /// Special tokens and their text.
     specials: BTreeMap<u32, String>,
@@ -240,6 +244,8 @@ impl ChatFormat {
         let named_tokens = special_tokens.clone();
         let mut response = tokenizer_config["response_template"].clone();
         let has_response_template = !response.is_null();
+        let response_quotes_strings =
+            matches!(response["fields"]["tool_calls"]["content"].as_str(), Some("json" | "python-call-list"));
         // Reasoning between known tags is streamed before the response template gets the rest.
         if let Some(Value::Object(fields)) =
             response.get_mut("fields").filter(|_| thought_tags.is_some_and(|tags| !tags.is_message))
@@ -259,6 +265,7 @@ impl ChatFormat {
             tokenizer,
             template: Arc::new(template),
             has_response_template,
+            response_quotes_strings,
             bytes,
             specials,
             tags,
@@ -437,7 +444,7 @@ impl ChatFormat {
         prompt: &[u32],
     ) -> Box<dyn ToolCallParser> {
         let has_known_tags = self.thinks && !self.thought_tags.is_message;
-        let described = |prompt_end| Box::new(DescribedFormat::new(Arc::clone(&self.template), functions, prompt_end));
+        let described = |prompt_end| Box::new(DescribedFormat::new(Arc::clone(&self.template), functions, prompt_end, self.response_quotes_strings));
         let answer: Box<dyn ToolCallParser> = match (format, functions) {
             (ToolFormat::ResponseTemplate, _) if !has_known_tags => described(self.end_of(prompt)),
             (ToolFormat::ResponseTemplate, Some(_)) => described(String::new()),

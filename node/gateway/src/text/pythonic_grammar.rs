@@ -61,10 +61,14 @@ fn value(schema: &Value, root: &Value, strict: bool) -> String {
     let mut spellings = vec![format!("%json {}", spaced(asked(&standalone(schema, root), strict), strict))];
     let texts = choices(schema, root).into_iter().flatten().filter(|text| !text.contains(['\'', '\\']));
     spellings.extend(texts.map(|text| literal(&format!("'{text}'"))));
-    match schema["type"].as_str().filter(|_| has_only(schema, &["type"])) {
-        Some("string") => spellings.push("QUOTED".into()),
-        Some("boolean") => spellings.extend(["True", "False"].map(literal)),
-        _ => {}
+    let types = schema["type"].as_array().map_or(std::slice::from_ref(&schema["type"]), Vec::as_slice);
+    for name in types.iter().filter(|_| has_only(schema, &["type"])) {
+        match name.as_str() {
+            Some("string") => spellings.push("QUOTED".into()),
+            Some("boolean") => spellings.extend(["True", "False"].map(literal)),
+            Some("null") => spellings.push(literal("None")),
+            _ => {}
+        }
     }
     spellings.join(" | ")
 }

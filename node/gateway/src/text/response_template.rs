@@ -2,6 +2,7 @@
 //! into reasoning, content and tool calls. They come with the model, so a node compiles and runs them only in the process
 //! of [`super::template_worker`].
 
+mod call_list;
 mod content;
 
 use content::ContentParser;

@@ -20,7 +20,7 @@ const BEFORE: &str = "starlingbefore";
 /// What a template writes that opens no message of a role that it has: a list of tools, for example.
 const TEMPLATE: &str = "system";
 /// Stands for an image in a text, which is all that judges get of it.
-const IMAGE: &str = "[image]";
+pub(crate) const IMAGE: &str = "[image]";
 
 /// A message as the model saw or wrote it.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -361,7 +361,7 @@ fn called(part: &Part, format: ToolFormat) -> Vec<&str> {
 
 /// The turns whose answers lie in timeline `at`, with their places, in order. What timelines have in common is the model's in
 /// each of them.
-fn sampled(timelines: &[Timeline], turns: &[Turn], at: usize) -> Vec<(usize, Range<usize>)> {
+pub(crate) fn sampled(timelines: &[Timeline], turns: &[Turn], at: usize) -> Vec<(usize, Range<usize>)> {
     let tokens = &timelines[at].tokens;
     let common = |other: &[u32]| tokens.iter().zip(other).take_while(|(a, b)| a == b).count();
     let shared: Vec<usize> = timelines.iter().map(|other| common(&other.tokens)).collect();

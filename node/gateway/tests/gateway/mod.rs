@@ -1,11 +1,13 @@
 //! The HTTP service with a scripted node.
 
 mod agentjet;
+mod arguments;
 mod chat;
 mod claude_code;
 mod completions;
 mod cycle;
 mod ends;
+mod exports;
 mod images;
 mod limits;
 mod long_episodes;

@@ -1,6 +1,6 @@
 //! Streams over a real socket: tokens come as they are sampled, and a caller that goes away costs nothing.
 
-use super::support::{Script, World, calc, code, eventually, request, say, user};
+use super::support::{MODEL, Script, World, bytes, calc, code, eventually, request, say, user};
 use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
@@ -194,4 +194,24 @@ async fn a_refusal_of_a_stream_has_its_status() {
     let url = world.listen().await;
     let response = post(&url, "EMPTY", &request(json!([user("q")]), json!({ "stream": true, "n": 99 }))).await;
     assert_eq!(response.status(), 400);
+}
+
+#[tokio::test]
+async fn a_stream_that_cannot_go_on_tells_its_caller_why_in_each_api() {
+    for (path, mut body) in [
+        ("/v1/chat/completions", json!({ "messages": [user("q")] })),
+        ("/v1/completions", json!({ "prompt": "q" })),
+        ("/v1/responses", json!({ "input": "q" })),
+        ("/v1/messages", json!({ "messages": [user("q")], "max_tokens": 9 })),
+    ] {
+        (body["model"], body["stream"]) = (MODEL.into(), true.into());
+        let world = World::new();
+        world.script([Script::Hang(bytes("a"))]);
+        let stop = async {
+            eventually("the request", || !world.node.requests.lock().is_empty()).await;
+            world.gateway.end_streams();
+        };
+        let (events, ()) = tokio::join!(world.events(path, None, &body), stop);
+        assert!(events.last().unwrap().1.to_string().contains("the node is stopping"), "{path}: {events:?}");
+    }
 }

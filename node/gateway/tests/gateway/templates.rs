@@ -75,7 +75,7 @@ pub(super) struct Reply {
     pub(super) content: String,
     id: String,
     pub(super) name: String,
-    arguments: String,
+    pub(super) arguments: String,
 }
 
 impl Reply {
@@ -358,6 +358,17 @@ fn a_modelfile_has_a_template_only_where_fixed_text_surrounds_json_calls() {
         assert!(plain.contains(part), "{part} in {plain}");
     }
     assert!(modelfile("xml_lines").ends_with("FROM .\n"));
+}
+
+#[test]
+fn a_modelfile_says_what_current_servers_need() {
+    let notes = |name: &str, weights: &str| {
+        let file = starling_gateway::modelfile(&format(&own(name), &SPECIALS), weights);
+        ["the format `gguf`", "`return` schema"].map(|note| file.contains(note))
+    };
+    assert_eq!(notes("no_tools", "FROM ."), [true, true]);
+    assert_eq!(notes("no_tools", "FROM ./base/model.gguf\nADAPTER ./adapter.gguf"), [true, true]);
+    assert_eq!(notes("../call_templates/lfm2", "FROM ./model.gguf"), [false, false]);
 }
 
 /// Gemma 4's template would move the text beside calls behind their results, and end the turn there.

@@ -8,10 +8,11 @@ use proptest::test_runner::TestRunner;
 use regex::Regex;
 use serde_json::{Value, json};
 use starling_compute::Grammars;
+use starling_gateway::supervised::tokenize;
 use starling_gateway::text::{
-    ChatFormat, Form, Function, Piece, TemplateContext, TemplateProblem, TemplateValue, ToolFormat,
+    ChatFormat, Form, Function, Piece, TemplateContext, TemplateProblem, TemplateValue, ToolFormat, byte_model,
 };
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 
 const NAMES: [&str; 3] = ["forecast", "forecast_all", "mcp__web-search__get"];
@@ -25,7 +26,7 @@ static SPECIAL: LazyLock<Regex> = LazyLock::new(|| {
 
 type Calls = Vec<(String, Value)>;
 
-fn function(name: &str) -> Value {
+pub(super) fn function(name: &str) -> Value {
     let types = [("a", "string"), ("b", "integer"), ("c", "boolean"), ("d", "array"), ("e", "object")];
     let properties: Value =
         types.into_iter().map(|(key, kind)| (key, json!({ "type": kind, "description": "Any." }))).collect();
@@ -51,9 +52,16 @@ fn any_calls(with_backslashes: bool) -> impl Strategy<Value = Calls> {
     prop::collection::vec((prop::sample::select(&NAMES[..]).prop_map(str::to_owned), arguments), 1..4)
 }
 
-struct Family {
-    name: String,
-    model: Model,
+pub(super) fn templates_in(directory: &Path) -> Vec<PathBuf> {
+    let mut paths: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
+    paths.retain(|path| path.extension().is_some_and(|extension| extension == "jinja"));
+    paths.sort();
+    paths
+}
+
+pub(super) struct Family {
+    pub(super) name: String,
+    pub(super) model: Model,
     grammars: Grammars,
 }
 
@@ -66,7 +74,7 @@ struct Parsed {
 }
 
 impl Family {
-    fn load(path: &Path) -> Self {
+    pub(super) fn load(path: &Path) -> Self {
         let source = std::fs::read_to_string(path).unwrap();
         let mut specials: Vec<_> =
             SPECIAL.find_iter(&source).map(|it| it.as_str()).filter(|it| *it != "[CDATA]").collect();
@@ -85,20 +93,39 @@ impl Family {
         }
     }
 
-    fn own(name: &str) -> Self {
+    pub(super) fn own(name: &str) -> Self {
         Self::load(&goldens().join(format!("call_templates/{name}.jinja")))
+    }
+
+    pub(super) fn embedded() -> Self {
+        let model = Model::of(|| starling_gateway::null::byte_format(8192).unwrap());
+        let grammars = Grammars::new(byte_model::tokenizer_json().as_bytes()).unwrap();
+        Self { name: "starling-byte".into(), model, grammars }
     }
 
     /// The templates that read a message's calls.
     fn all_in(directory: &Path) -> impl Iterator<Item = Self> {
-        let mut paths: Vec<_> = std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect();
-        paths.retain(|path| path.extension().is_some_and(|extension| extension == "jinja"));
-        paths.retain(|path| std::fs::read_to_string(path).unwrap().contains("tool_calls"));
-        paths.sort();
-        paths.into_iter().map(|path| Self::load(&path))
+        let reads_calls = |path: &PathBuf| std::fs::read_to_string(path).unwrap().contains("tool_calls");
+        templates_in(directory).into_iter().filter(reads_calls).map(|path| Self::load(&path))
     }
 
-    fn format(&self) -> &ChatFormat {
+    /// Our own templates, which have every format of calls but that of the embedded model.
+    pub(super) fn all_own() -> impl Iterator<Item = Self> {
+        let paths = ["templates", "call_templates"].into_iter().flat_map(|name| templates_in(&goldens().join(name)));
+        paths.map(|path| Self::load(&path))
+    }
+
+    /// The tokens in which the template writes `answer` after the messages of `request`, if it takes them.
+    pub(super) fn spelling(&self, request: &Value, answer: &Value) -> Option<Vec<u32>> {
+        let mut row = request.clone();
+        let messages = row["messages"].as_array_mut().unwrap();
+        messages.iter_mut().filter(|message| message["role"] == "assistant").for_each(|it| it["weight"] = 0.into());
+        messages.push(answer.clone());
+        let sequence = tokenize(self.format(), &row.to_string()).ok()?.sequences.pop()?;
+        Some(sequence.tokens[sequence.trained[0].0..].to_vec())
+    }
+
+    pub(super) fn format(&self) -> &ChatFormat {
         &self.model.format
     }
 
@@ -334,6 +361,24 @@ fn models_may_deviate_from_their_templates() {
             "<function_calls>forecast(1 + 2)</function_calls>",
             "<function_calls>forecast(1 + 2)</function_calls>",
             vec![],
+        ),
+        (
+            "lfm2",
+            r#"<|tool_call_start|>[forecast(d=(800, 600,), a=r'\d' """"b""", b=.5)]<|tool_call_end|>"#,
+            "",
+            call(json!({ "d": [800, 600], "a": "\\d\"b", "b": 0.5 })),
+        ),
+        (
+            "lfm2",
+            "<|tool_call_start|> [forecast(from=-74.5, a='grep \"]\", # b\n\\\\', e='sed -n '1,9p' f')]<|tool_call_end|>",
+            "",
+            call(json!({ "from": -74.5, "a": "grep \"]\", # b\n\\", "e": "sed -n '1,9p' f" })),
+        ),
+        (
+            "../templates/xml_lines",
+            "<tool_call>\n<function=forecast>\n<parameter=a>\nx\n<parameter=b>\n3\n</parameter>\n</function>\n</tool_call>",
+            "",
+            call(json!({ "a": "x", "b": 3 })),
         ),
         ("response-template", r#"{"name": "forecast", "arguments": {}}"#, "", call(json!({}))),
     ] {

@@ -14,9 +14,9 @@ const DEPTH_MAX: usize = 3;
 /// The same where a card names the files.
 const DEPTH_WITH_CARD_MAX: usize = 16;
 /// Names of splits in files and folders, most usual first; for evaluation the first that exists counts.
-pub(crate) const TRAIN: &[&str] = &["train", "training"];
+pub const TRAIN: &[&str] = &["train", "training"];
 /// See [`TRAIN`].
-pub(crate) const HELDOUT: &[&str] = &["validation", "valid", "val", "dev", "test", "testing", "eval", "evaluation"];
+pub const HELDOUT: &[&str] = &["validation", "valid", "val", "dev", "test", "testing", "eval", "evaluation"];
 /// Kinds of files; a later kind is searched for only if the earlier ones are missing, as many datasets have both with
 /// the same rows. The last kinds are refused by name when they are read.
 const KINDS: [&[&str]; 3] =

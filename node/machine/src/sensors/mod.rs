@@ -15,7 +15,12 @@ const PROCESS_NAME_LEN_BYTES_MAX: usize = 15;
 #[must_use]
 pub fn is_on_battery() -> Option<bool> {
     let batteries = Manager::new().ok()?.batteries().ok()?.flatten();
-    batteries.map(|battery| battery.state() == State::Discharging).max()
+    batteries.map(|battery| is_draining(battery.state())).max()
+}
+
+/// On Windows, a battery that discharges below its critical level is reported as empty.
+fn is_draining(state: State) -> bool {
+    matches!(state, State::Discharging | State::Empty)
 }
 
 /// Those of `programs` that are running. Letter case, directories and the suffix `.exe` are ignored.
@@ -54,6 +59,12 @@ fn is_process_of(program: &str, name: &OsStr, command: Option<&OsStr>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_nearly_empty_battery_is_no_mains_power() {
+        let states = [State::Discharging, State::Empty, State::Charging, State::Full, State::Unknown];
+        assert_eq!(states.map(is_draining), [true, true, false, false, false]);
+    }
 
     #[test]
     fn a_program_is_found_as_people_name_it() {

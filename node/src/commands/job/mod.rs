@@ -9,6 +9,7 @@ mod list;
 mod pause;
 mod preview;
 mod report;
+mod rows;
 mod scores;
 mod submit;
 mod upload;
@@ -20,6 +21,7 @@ pub use export::{ExportArgs, export};
 pub use list::{list, stop};
 pub use preview::{PreviewArgs, preview};
 pub use report::report;
+pub use rows::rows;
 pub use submit::submit;
 pub use watch::watch;
 

@@ -9,6 +9,9 @@ pub enum GenerationError {
     /// Nobody announced the model. The caller's fault.
     #[error("model {0} is not on the mesh")]
     NoModel(ModelName),
+    /// The model was dropped while the completion ran, so no server will take it again.
+    #[error("model {0} was dropped")]
+    Dropped(ModelName),
     /// The request was refused and would be refused again, and why. The caller's fault.
     #[error("{0}")]
     Refused(String),

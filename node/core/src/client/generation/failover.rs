@@ -172,6 +172,9 @@ impl Generation {
     /// Opens an attempt at the best server as soon as there is one.
     pub(super) async fn seek_server(&mut self) -> Result<(), GenerationError> {
         loop {
+            if self.inner.core.models().is_dropped(&self.request.model) {
+                return Err(GenerationError::Dropped(self.request.model.clone()));
+            }
             let now = Instant::now();
             let why = match self.choose_server() {
                 Some(target) if !self.losses.must_pause_before(target.server, now) => {

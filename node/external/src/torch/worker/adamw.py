@@ -79,6 +79,8 @@ class Slot:
         self.first, self.second = self.first.to(device), self.second.to(device)
         if self.own_master is not None:
             self.own_master = self.own_master.to(device)
+        if self.gradient is not None:
+            self.gradient = self.gradient.to(device)
 
     def updated(self, of_vectors: Sequence[float], of_matrices: Sequence[float], in_place: bool) -> list[torch.Tensor]:
         scale, keep, b1, b2, step, correction, eps = of_matrices if self.parameter.dim() > 1 else of_vectors

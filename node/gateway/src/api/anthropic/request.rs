@@ -1,13 +1,14 @@
 //! A request for a message: every field is honoured or refused by name.
 
 use super::error::THREAD;
+use super::response::INVALID_JSON;
 use super::thoughts::{self, Thoughts};
 use super::tools::Tools;
 use crate::api::content::{self, text_or_parts};
 use crate::api::fields::{self, LEAVE_IT_OUT, Object, is_empty, never, objects};
 use crate::api::images::ImagePart;
 use crate::api::{ApiError, IgnoredFields};
-use crate::request::{Chat, Message, MessageCall, Prompt, Request, Role};
+use crate::request::{Chat, Message, MessageCall, Prompt, Request, Role, parse_arguments};
 use crate::settings::{Settings, ToolChoice};
 use crate::text::Output;
 use serde::Deserialize;
@@ -268,6 +269,7 @@ fn read_message(
                 if !arguments.is_object() {
                     return Err(ApiError::invalid(block.at("input"), "an object"));
                 }
+                let arguments = arguments[INVALID_JSON].as_str().map(parse_arguments).unwrap_or(arguments);
                 calls.push(MessageCall { id: Some(id.into()), name: name.into(), arguments });
             }
             ("tool_result", Role::User) => {

@@ -104,14 +104,21 @@ pub(super) fn tool_use_block<'a>(id: &str, name: &'a str, input: Input<'a>) -> C
     }
 }
 
-fn content_block(block: &Block, thoughts: Thoughts) -> ContentBlock<'_> {
+/// The key under which Anthropic's manual wraps arguments that are no JSON.
+pub(super) const INVALID_JSON: &str = "INVALID_JSON";
+
+/// Agents run the calls of an answer that `ends_with_calls`, so there a part of the arguments must not pass for all.
+fn content_block(block: &Block, thoughts: Thoughts, ends_with_calls: bool) -> ContentBlock<'_> {
     match block {
         Block::Text(text) => text_block(text),
         Block::Reasoning(_) if thoughts == Thoughts::Omitted => thinking_block("", SIGNATURE),
         Block::Reasoning(text) => thinking_block(text, SIGNATURE),
         Block::Call(call) => {
             let sampled = serde_json::from_str(&call.arguments).map(Input::Sampled);
-            let input = sampled.unwrap_or_else(|_| Input::Part(parse_arguments(&call.arguments)));
+            let input = sampled.unwrap_or_else(|_| match ends_with_calls {
+                true => Input::Part(serde_json::json!({ INVALID_JSON: call.arguments })),
+                false => Input::Part(parse_arguments(&call.arguments)),
+            });
             tool_use_block(&call.id, &call.name, input)
         }
     }
@@ -130,6 +137,8 @@ pub(super) fn stop<'a>(call: &Call, answer: &'a CompletionReader) -> (Option<&'s
         FinishReason::Stop => "end_turn",
         FinishReason::Length if call.shortened_by.is_some() => "model_context_window_exceeded",
         FinishReason::Length => "max_tokens",
+        // The SDKs complete streamed arguments that break off, and the call would run with a part of them.
+        FinishReason::ToolCalls if call.settings.is_streamed && answer.calls().any(|it| it.is_broken()) => "end_turn",
         FinishReason::ToolCalls => "tool_use",
     });
     (reason, stop_sequence.filter(|_| reason == Some("stop_sequence")))
@@ -138,7 +147,8 @@ pub(super) fn stop<'a>(call: &Call, answer: &'a CompletionReader) -> (Option<&'s
 pub(super) fn whole<'a>(id: &'a str, calls: &'a Calls, thoughts: Thoughts) -> Message<'a> {
     let (call, answer) = calls.single();
     let shown = answer.blocks.iter().filter(|block| !is_hidden(block, thoughts));
-    let mut content: Vec<_> = shown.map(|block| content_block(block, thoughts)).collect();
+    let ends_with_calls = answer.finish() == Some(FinishReason::ToolCalls);
+    let mut content: Vec<_> = shown.map(|block| content_block(block, thoughts, ends_with_calls)).collect();
     if content.is_empty() && !answer.blocks.is_empty() {
         // An answer that was cut during its thoughts still has a first block.
         content.push(text_block(""));

@@ -1,7 +1,6 @@
 //! The parsers that a response template can name for the text of a field.
 
-use super::compile;
-use crate::text::tools::pythonic::parse_calls;
+use super::{call_list, compile};
 use fancy_regex::Regex;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -95,10 +94,7 @@ impl ContentParser {
                 let pairs = text.split(line_separator).filter_map(|line| line.split_once(key_separator));
                 pairs.map(|(key, value)| Ok((self.stripped(key), values.parse(self.stripped(value))?))).collect()
             }
-            Syntax::PythonCalls => {
-                let call = |(name, arguments): (String, String)| json!({ "name": name, "arguments": serde_json::from_str::<Value>(&arguments).ok() });
-                Ok(parse_calls(text).ok_or("expected a list of calls in Python")?.into_iter().map(call).collect())
-            }
+            Syntax::PythonCalls => call_list::parse(text).ok_or_else(|| "expected a list of calls in Python".into()),
         }
     }
 }

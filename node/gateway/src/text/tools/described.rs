@@ -18,6 +18,9 @@ pub(in crate::text) struct DescribedFormat {
     response: Response,
     /// The completion without special tokens.
     plain_text: String,
+    /// Whether the syntax of calls tells strings from other values.
+    quotes_strings: bool,
+    has_refused_call: bool,
 }
 
 impl DescribedFormat {
@@ -25,6 +28,7 @@ impl DescribedFormat {
         template: Arc<Template>,
         functions: Option<&[Function<'_>]>,
         prompt_end: String,
+        quotes_strings: bool,
     ) -> Self {
         let functions = functions.map(|all| all.iter().map(|it| (it.name.to_owned(), Parameters::of(it))).collect());
         Self {
@@ -32,6 +36,8 @@ impl DescribedFormat {
             functions,
             response: Response { prompt_end, ..Response::default() },
             plain_text: String::new(),
+            quotes_strings,
+            has_refused_call: false,
         }
     }
 
@@ -39,7 +45,7 @@ impl DescribedFormat {
     fn typed_arguments(&self, call: &ParsedCall) -> String {
         let parameters = self.functions.as_ref().and_then(|all| all.get(&call.name));
         let typed = |(key, value): (&String, &Value)| match (parameters.map(|all| all.spelling(key)), value) {
-            (Some(spelling @ Spelling::Literal(types)), Value::String(text)) if !types.has_string() => {
+            (Some(spelling @ Spelling::Literal(types)), Value::String(text)) if !(self.quotes_strings && types.has_string()) => {
                 format!("{}: {}", Value::from(key.as_str()), spelling.json(text))
             }
             _ => format!("{}: {}", Value::from(key.as_str()), spaced(value)),
@@ -77,6 +83,7 @@ impl ToolCallParser for DescribedFormat {
         }
         let parsed = self.template.parse(&self.response).unwrap_or_else(|error| {
             tracing::debug!(%error, "a completion does not fit the response template, and stays text");
+            self.has_refused_call = true;
             ParsedResponse::default()
         });
         if parsed == ParsedResponse::default() || (self.functions.is_none() && !parsed.calls.is_empty()) {
@@ -89,5 +96,9 @@ impl ToolCallParser for DescribedFormat {
         out.extend(parsed.calls.iter().flat_map(|call| whole_call(call.name.clone(), self.typed_arguments(call))));
         // A response template also reads a call that was truncated.
         out.pop_if(|last| *last == Piece::CallEnd && self.response.stop_token.is_empty());
+    }
+
+    fn has_refused_call(&self) -> bool {
+        self.has_refused_call
     }
 }

@@ -156,6 +156,17 @@ impl ToolFormat {
         )
     }
 
+    /// The text with which every call begins. It stays in the answer's text if the call cannot be parsed.
+    pub(crate) fn opening(self) -> Option<&'static str> {
+        match self {
+            Self::StarlingByte => Some(CALL_TOKEN),
+            Self::Hermes => Some(CALL_OPEN),
+            Self::Gemma4 => Some(gemma::OPEN),
+            Self::MistralArgs => Some(MISTRAL_TAG),
+            _ => self.dialect().map(Dialect::opening).or(self.call_list().map(|list| list.open)),
+        }
+    }
+
     /// Whether calls are recognized only at the start of a completion, as nothing marks them.
     pub(crate) fn is_untagged(self) -> bool {
         matches!(self, Self::Llama3 | Self::Json | Self::ResponseTemplate)

@@ -9,6 +9,9 @@ use super::{Piece, ToolCallParser, content};
 pub struct JsonFormat {
     names: Vec<String>,
     state: State,
+    /// Whether a tag has announced a call that has not come.
+    awaits_call: bool,
+    has_refused_call: bool,
 }
 
 #[derive(Debug)]
@@ -28,7 +31,16 @@ impl JsonFormat {
     /// A parser for calls of these functions.
     #[must_use]
     pub fn new(names: Vec<String>) -> Self {
-        Self { names, state: State::Start(String::new()) }
+        Self { names, state: State::Start(String::new()), awaits_call: false, has_refused_call: false }
+    }
+
+    fn end_calls(&mut self, out: &mut Vec<Piece>) {
+        let State::Calls(mut calls) = std::mem::replace(&mut self.state, State::Text) else { return };
+        let loose = calls.finish(out);
+        content(&loose, out);
+        let names = |name: &String| loose.contains(&format!("\"{name}\""));
+        self.has_refused_call |= loose.contains("\"name\"") && self.names.iter().any(names);
+        self.awaits_call &= !calls.any;
     }
 }
 
@@ -44,6 +56,7 @@ impl ToolCallParser for JsonFormat {
                 } else if begun.starts_with(['{', '[']) {
                     // Some tokenizers have no special token for the tag.
                     let rest = begun.strip_prefix(MISTRAL_TAG).unwrap_or(begun);
+                    self.awaits_call |= rest.len() < begun.len();
                     let before = &text[..text.len() - rest.len()];
                     self.state = State::Calls(Box::new(Calls::of(self.names.clone(), before)));
                     self.text(rest, out);
@@ -55,10 +68,8 @@ impl ToolCallParser for JsonFormat {
             State::Calls(calls) => {
                 let taken = calls.push(text, out);
                 if taken < text.len() {
-                    let loose = calls.finish(out);
-                    content(&loose, out);
+                    self.end_calls(out);
                     content(&text[taken..], out);
-                    self.state = State::Text;
                 }
             }
             State::Text => content(text, out),
@@ -68,18 +79,19 @@ impl ToolCallParser for JsonFormat {
     fn special(&mut self, token: &str, out: &mut Vec<Piece>) {
         if token == PYTHON_TAG || token == MISTRAL_TAG {
             self.finish(out);
-            self.state = State::Start(String::new());
+            (self.state, self.awaits_call) = (State::Start(String::new()), true);
         }
     }
 
     fn finish(&mut self, out: &mut Vec<Piece>) {
-        match std::mem::replace(&mut self.state, State::Text) {
-            State::Start(space) => content(&space, out),
-            State::Calls(mut calls) => {
-                let loose = calls.finish(out);
-                content(&loose, out);
-            }
-            State::Text => {}
+        if let State::Start(space) = &self.state {
+            content(space, out);
         }
+        self.end_calls(out);
+        self.has_refused_call |= self.awaits_call;
+    }
+
+    fn has_refused_call(&self) -> bool {
+        self.has_refused_call
     }
 }

@@ -12,6 +12,7 @@ mod format;
 pub(super) mod gemma;
 mod hermes;
 mod json;
+mod literal;
 mod object;
 pub(super) mod parameters;
 pub(super) mod pythonic;
@@ -59,6 +60,11 @@ pub trait ToolCallParser: Debug + Send {
     fn stop(&mut self, _token: &str) {}
     /// Takes the end of the answer.
     fn finish(&mut self, out: &mut Vec<Piece>);
+    /// Whether the finished answer has a call that stayed text, in a format whose calls have no
+    /// [opening](ToolFormat::opening) that the text would show.
+    fn has_refused_call(&self) -> bool {
+        false
+    }
     /// Whether the answer has only thoughts so far, with nothing that may close them.
     fn is_thinking(&self) -> bool {
         false

@@ -1,7 +1,7 @@
 //! The types of a tool's parameters, for formats that write every value as bare text.
 
-use super::pythonic::python_to_json;
-use crate::text::Function;
+use super::literal;
+use crate::text::{Function, nullable};
 use serde_json::Value;
 use std::collections::HashMap;
 
@@ -10,25 +10,32 @@ use std::collections::HashMap;
 pub(in crate::text) struct Types(u8);
 
 impl Types {
-    const NAMES: [&str; 6] = ["string", "null", "boolean", "number", "array", "object"];
+    /// A `number` that is no `integer` has the bit of the former alone.
+    const NAMES: [&str; 7] = ["string", "null", "boolean", "integer", "number", "array", "object"];
     const STRING: Self = Self(1);
     const OPTIONAL_STRING: Self = Self(0b11);
-    const ANY: Self = Self(0b11_1111);
+    const INTEGER: Self = Self(0b1000);
+    const FRACTION: Self = Self(0b1_0000);
+    const ANY: Self = Self(0b111_1111);
 
     fn named(name: &str) -> Self {
-        let name = if name == "integer" { "number" } else { name };
-        Self::NAMES.iter().position(|known| *known == name).map_or(Self::ANY, |bit| Self(1 << bit))
+        match Self::NAMES.iter().position(|known| *known == name).map_or(Self::ANY, |bit| Self(1 << bit)) {
+            Self::FRACTION => Self(Self::FRACTION.0 | Self::INTEGER.0),
+            types => types,
+        }
     }
 
-    fn of(value: &Value) -> Self {
-        Self::named(match value {
-            Value::String(_) => "string",
-            Value::Null => "null",
-            Value::Bool(_) => "boolean",
-            Value::Number(_) => "number",
-            Value::Array(_) => "array",
-            Value::Object(_) => "object",
-        })
+    /// The type of a value in valid JSON.
+    fn of(json: &str) -> Self {
+        match json.chars().next() {
+            Some('"') => Self::STRING,
+            Some('n') => Self::named("null"),
+            Some('t' | 'f') => Self::named("boolean"),
+            Some('[') => Self::named("array"),
+            Some('{') => Self::named("object"),
+            _ if json.contains(['.', 'e', 'E']) => Self::FRACTION,
+            _ => Self::INTEGER,
+        }
     }
 
     fn has(self, other: Self) -> bool {
@@ -58,15 +65,20 @@ impl Spelling {
 
     /// The value of `text` as JSON. Text that does not fit the schema is left for the agent to refuse.
     pub(super) fn json(self, text: &str) -> String {
-        let parse = |json: String| Some((Types::of(&serde_json::from_str(&json).ok()?), json));
-        let literal = match self {
+        let trimmed = text.trim();
+        let in_json = || serde_json::from_str::<Value>(trimmed).ok().map(|_| trimmed.to_owned());
+        let value = match self {
             Self::Text => None,
-            Self::Json => parse(text.trim().to_owned()),
-            Self::Literal(types) => parse(text.trim().to_owned())
-                .or_else(|| parse(python_to_json(text.trim())?))
-                .filter(|(found, _)| !types.has_string() || (*found != Types::STRING && types.has(*found))),
+            Self::Json => in_json(),
+            Self::Literal(types) if types.has_string() => {
+                // Templates that print `{{ value }}` teach these spellings. `0x10` or `(1)` is more likely a string.
+                let is_printed = trimmed.starts_with(['[', '{']) || ["True", "False", "None"].contains(&trimmed);
+                let value = in_json().or_else(|| literal::to_json(trimmed).filter(|_| is_printed));
+                value.filter(|json| Types::of(json) != Types::STRING && types.has(Types::of(json)))
+            }
+            Self::Literal(_) => in_json().or_else(|| literal::to_json(trimmed)),
         };
-        literal.map_or_else(|| Value::from(text).to_string(), |(_, json)| json)
+        value.unwrap_or_else(|| Value::from(text).to_string())
     }
 }
 
@@ -80,7 +92,7 @@ pub(in crate::text) struct Parameters {
 
 impl Parameters {
     pub(in crate::text) fn of(function: &Function<'_>) -> Self {
-        let root = function.parameters.unwrap_or(&Value::Null);
+        let root = &function.parameters.map(nullable::spelled_out).unwrap_or_default();
         let object = resolved(root, root);
         let spelling = |schema| spelling(schema, root, function.strict);
         let properties = object["properties"].as_object().into_iter().flatten();
@@ -137,7 +149,7 @@ fn spelling(schema: &Value, root: &Value, strict: bool) -> Spelling {
         let parts = ["anyOf", "oneOf", "allOf"].into_iter().filter_map(|key| schema[key].as_array()).flatten();
         let parts: Vec<_> = parts.chain(target(schema, root)).take(SUBSCHEMAS_MAX).collect();
         types |= match (listed(schema), &schema["type"]) {
-            (Some(values), _) => values.iter().take(SUBSCHEMAS_MAX).fold(0, |all, value| all | Types::of(value).0),
+            (Some(values), _) => values.iter().take(SUBSCHEMAS_MAX).fold(0, |all, value| all | Types::of(&value.to_string()).0),
             (None, Value::String(name)) => Types::named(name).0,
             (None, Value::Array(names)) => {
                 names.iter().take(SUBSCHEMAS_MAX).filter_map(Value::as_str).fold(0, |all, n| all | Types::named(n).0)

@@ -167,6 +167,11 @@ impl ToolCallParser for Thoughts {
         }
         self.answer.finish(out);
     }
+
+    fn has_refused_call(&self) -> bool {
+        self.answer.has_refused_call()
+    }
+
     fn is_thinking(&self) -> bool {
         matches!(&self.state, State::Inside { held, .. } if held.is_empty())
     }

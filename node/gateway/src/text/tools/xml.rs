@@ -88,6 +88,8 @@ pub(super) const MUSE: Dialect = Dialect {
 
 pub(in crate::text) const CDATA: (&str, &str) = ("<![CDATA[", "]]>");
 const CDATA_ENDS: &[&str] = &["]]></param>", "]]>\n</param>"];
+/// As in vLLM, Qwen's next parameter also ends a value whose closing tag is missing. It would otherwise become a part of it.
+const QWEN_UNCHECKED_ENDS: &[&str] = &["\n</parameter>", "</parameter>", "\n<parameter=", "<parameter="];
 /// Longest name of a function or parameter, which bounds the text that is held back for a tag.
 pub(super) const NAME_LEN_BYTES_MAX: usize = 256;
 
@@ -216,13 +218,14 @@ impl XmlFormat {
             State::Text => self.in_text(text, out),
             State::Function => self.in_function(text, out),
             State::ValueStart(spelling) => {
-                let (opening, ends) = match self.dialect {
-                    Dialect { cdata: true, .. } => (CDATA.0, CDATA_ENDS),
-                    Dialect { padding, value_ends, .. } => (*padding, *value_ends),
-                };
+                let is_strict = self.called.is_some_and(|i| self.functions[i].1.is_strict());
+                let is_unchecked_qwen = self.dialect.parameter == QWEN.parameter && !is_strict;
+                let value_ends = if is_unchecked_qwen { QWEN_UNCHECKED_ENDS } else { self.dialect.value_ends };
+                let (opening, ends) =
+                    if self.dialect.cdata { (CDATA.0, CDATA_ENDS) } else { (self.dialect.padding, value_ends) };
                 let (rest, ends) = match after(text, opening) {
                     Ok(rest) => (rest, ends),
-                    Err(Miss::Other) => (text, self.dialect.value_ends),
+                    Err(Miss::Other) => (text, value_ends),
                     Err(Miss::Incomplete) => return (text, true),
                 };
                 self.state = State::Value(spelling, ends);
@@ -289,7 +292,8 @@ impl XmlFormat {
         ends: &[&str],
         out: &mut Vec<Piece>,
     ) -> (&'a str, bool) {
-        let end = ends.iter().filter_map(|end| Some((text.find(end)?, end.len()))).min();
+        let taken = |end: &str| end.strip_suffix(QWEN.parameter.0).unwrap_or(end).len();
+        let end = ends.iter().filter_map(|end| Some((text.find(end)?, taken(end)))).min();
         match (end, spelling) {
             (Some((at, len)), _) => {
                 let json = spelling.json(&text[..at]);
