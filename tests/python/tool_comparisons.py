@@ -94,7 +94,7 @@ class Tools(Case):
         file = self.out / "episodes.jsonl"
         command("rollout", "export", job.id, "--out", file)
         row = json.loads(file.read_text().splitlines()[0])
-        plain = {**row, "messages": [*row["messages"][:2], row["messages"][-1]]}
+        plain = {**row, "messages": [row["messages"][0], row["messages"][-1]]}
         # `datasets` takes the columns' types from the first 10 MB.
         file.write_text((json.dumps(plain) + "\n") * 20_000 + json.dumps({**row, "reward": None}))
         self.assertEqual(datasets.load_dataset("json", data_files=str(file), split="train")[-1], {**row, "reward": None})

@@ -194,8 +194,10 @@ impl Source<'_> {
         let own = || turns.iter().filter(|(turn, _)| self.owns(*turn)).map(|(_, span)| span);
         let read = serde_json::to_string(&content).ok().and_then(|line| tokenize(self.format, &line).ok());
         let sequences = read.map(|row| row.sequences).unwrap_or_default();
-        let trained = sequences.iter().flat_map(|it| it.trained.iter().map(|(start, end)| (*start, &it.tokens[..*end])));
-        let is_cut_off = |span: &Range<usize>| !tokens[span.clone()].last().is_some_and(|id| self.format.stop_ids().contains(id));
+        let trained =
+            sequences.iter().flat_map(|it| it.trained.iter().map(|(start, end)| (*start, &it.tokens[..*end])));
+        let is_cut_off =
+            |span: &Range<usize>| !tokens[span.clone()].last().is_some_and(|id| self.format.stop_ids().contains(id));
         let difference = if !self.timeline.images.is_empty() {
             Some(RowDifference::Images)
         } else if trained.eq(own().map(|span| (span.start, &tokens[..span.end]))) {

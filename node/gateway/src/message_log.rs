@@ -87,13 +87,16 @@ impl LoggedPrompt {
         if let Some(on) = chat.thinking.filter(|_| !THINKING_FLAGS.iter().any(|flag| variables.contains_key(*flag))) {
             variables.insert("enable_thinking".into(), on.into());
         }
-        Self { messages: chat.messages.iter().map(LoggedMessage::from).collect(), context: Context { tools, variables } }
+        Self {
+            messages: chat.messages.iter().map(LoggedMessage::from).collect(),
+            context: Context { tools, variables },
+        }
     }
 }
 
 /// A conversation in the log.
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub(crate) struct Place {
+pub(crate) struct LogPosition {
     context: usize,
     last_message: usize,
 }
@@ -105,7 +108,7 @@ pub(crate) struct MessageLog {
     /// Each with the index of the message before it.
     messages: Vec<(Option<usize>, LoggedMessage)>,
     /// For each turn of the rollout, the conversation that its answer ends; `None` if its prompt was no conversation.
-    turns: Vec<Option<Place>>,
+    turns: Vec<Option<LogPosition>>,
     #[serde(skip)]
     followers: HashMap<Option<usize>, Vec<usize>>,
     #[serde(skip)]
@@ -114,7 +117,7 @@ pub(crate) struct MessageLog {
 
 impl MessageLog {
     /// `None` once the log is full. The rollout then keeps no log at all.
-    pub(crate) fn add_prompt(&mut self, LoggedPrompt { messages, context }: LoggedPrompt) -> Option<Place> {
+    pub(crate) fn add_prompt(&mut self, LoggedPrompt { messages, context }: LoggedPrompt) -> Option<LogPosition> {
         if self.len_bytes > LEN_BYTES_MAX {
             return None;
         }
@@ -124,11 +127,12 @@ impl MessageLog {
             self.contexts.len() - 1
         });
         let last_message = messages.into_iter().fold(None, |before, message| Some(self.add(before, message)))?;
-        Some(Place { context, last_message })
+        Some(LogPosition { context, last_message })
     }
 
-    pub(crate) fn add_turn(&mut self, answered: Option<(Place, LoggedMessage)>) {
-        let place = answered.map(|(it, answer)| Place { last_message: self.add(Some(it.last_message), answer), ..it });
+    pub(crate) fn add_turn(&mut self, answered: Option<(LogPosition, LoggedMessage)>) {
+        let place =
+            answered.map(|(it, answer)| LogPosition { last_message: self.add(Some(it.last_message), answer), ..it });
         self.turns.push(place);
     }
 
@@ -156,13 +160,14 @@ impl MessageLog {
         DeflateDecoder::new(bytes).take(LEN_BYTES_MAX as u64).read_to_end(&mut json).ok()?;
         let log: Self = serde_json::from_slice(&json).ok()?;
         let is_tree = log.messages.iter().enumerate().all(|(at, (before, _))| *before < Some(at));
-        let exists = |place: &Place| place.context < log.contexts.len() && place.last_message < log.messages.len();
+        let exists =
+            |place: &LogPosition| place.context < log.contexts.len() && place.last_message < log.messages.len();
         (is_tree && log.turns.len() == turns && log.turns.iter().flatten().all(exists)).then_some(log)
     }
 
     /// The context of a turn, and its messages with the answer as the last; `None` if its prompt was no conversation.
     pub(crate) fn conversation(&self, turn: usize) -> Option<(&Context, Vec<&LoggedMessage>)> {
-        let Place { context, last_message } = self.turns[turn]?;
+        let LogPosition { context, last_message } = self.turns[turn]?;
         let backwards = std::iter::successors(Some(last_message), |at| self.messages[*at].0);
         let mut messages: Vec<_> = backwards.map(|at| &self.messages[at].1).collect();
         messages.reverse();

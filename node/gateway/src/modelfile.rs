@@ -49,7 +49,8 @@ fn render(format: &ChatFormat, messages: &[&Value], tools: &[Value]) -> Option<S
 fn renders_return(format: &ChatFormat) -> bool {
     let result = json!({ "type": "string", "description": RESULT });
     let function = json!({ "name": TOOL, "description": "", "parameters": {}, "return": result });
-    let (user, tool) = (json!({ "role": "user", "content": USER }), json!({ "type": "function", "function": function }));
+    let (user, tool) =
+        (json!({ "role": "user", "content": USER }), json!({ "type": "function", "function": function }));
     render(format, &[&user], &[tool]).is_some_and(|prompt| prompt.contains(RESULT))
 }
 

@@ -39,7 +39,8 @@ pub fn needs_lingering() -> bool {
 /// If the system does not know the program's file.
 pub fn program_as_called() -> io::Result<PathBuf> {
     let file = std::env::current_exe()?;
-    let called = std::env::args_os().next().and_then(|word| std::path::absolute(programs::in_path(word.to_str()?)?).ok());
+    let called =
+        std::env::args_os().next().and_then(|word| std::path::absolute(programs::in_path(word.to_str()?)?).ok());
     Ok(called.filter(|path| path.canonicalize().ok() == file.canonicalize().ok()).unwrap_or(file))
 }
 

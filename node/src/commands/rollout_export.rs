@@ -134,9 +134,14 @@ fn guessed_rows(conversations: &[Vec<TranscriptMessage>]) -> Vec<ExportedRow> {
     let row = |conversation: &Vec<TranscriptMessage>| {
         let messages = conversation.iter().map(|it| {
             let trains = it.turn.is_some_and(|turn| seen_turns.insert(turn));
-            RowMessage { message: it.into(), weight: (it.role == "assistant").then_some(trains.into()), truncated: false }
+            RowMessage {
+                message: it.into(),
+                weight: (it.role == "assistant").then_some(trains.into()),
+                truncated: false,
+            }
         });
-        let content = RowContent::Chat { messages: messages.collect(), tools: None, chat_template_kwargs: Default::default() };
+        let content =
+            RowContent::Chat { messages: messages.collect(), tools: None, chat_template_kwargs: Default::default() };
         ExportedRow { content, difference: Some(RowDifference::Guessed) }
     };
     conversations.iter().map(row).collect()
@@ -171,7 +176,9 @@ impl Summary {
         let remarks = remarks.into_iter().filter(|(_, episodes)| *episodes > 0);
         lines.extend(remarks.map(|(what, episodes)| format!("{} {what}", count(episodes, "episode"))));
         if !self.rows_with_other_tokens.is_empty() {
-            lines.push("these rows would not train the tokens that the model sampled, and have `same_tokens` false:".into());
+            lines.push(
+                "these rows would not train the tokens that the model sampled, and have `same_tokens` false:".into(),
+            );
         }
         for (difference, ids) in &self.rows_with_other_tokens {
             let (rows, cause) = (count(ids.len(), "row"), cause_in_words(*difference));

@@ -20,7 +20,8 @@ use std::path::PathBuf;
 const FILE: &str = "service.json";
 const LOG: &str = "node.log";
 /// The beginnings of the variables that a node or its engines read, although they stand for no option.
-const READ_VARIABLES: [&str; 7] = ["STARLING_LOG", "CUDA_VISIBLE_", "VK_", "HF_", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
+const READ_VARIABLES: [&str; 7] =
+    ["STARLING_LOG", "CUDA_VISIBLE_", "VK_", "HF_", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
@@ -98,12 +99,17 @@ pub fn install(data: &DataDir, args: &InstallArgs, json: bool) -> anyhow::Result
             format!("The node will start at your next login, through {}.", entry.display()),
             format!("To start it now, {START_NOW}."),
         ];
-        lines.extend(ticket_ends.map(|end| format!("The ticket ends at {}: the node must have started by then.", show_time(end))));
+        lines.extend(
+            ticket_ends
+                .map(|end| format!("The ticket ends at {}: the node must have started by then.", show_time(end))),
+        );
         if !unsaved.is_empty() {
             lines.push(format!("The service will not get these variables from this terminal: {}.", unsaved.join(", ")));
         }
         if autostart::needs_lingering() {
-            lines.push("It stops when you log out, also of SSH. To keep it running, run `loginctl enable-linger`.".into());
+            lines.push(
+                "It stops when you log out, also of SSH. To keep it running, run `loginctl enable-linger`.".into(),
+            );
         }
         lines.join("\n")
     })
@@ -119,7 +125,9 @@ fn end_of(ticket: &Ticket, has_joined: bool) -> Option<Timestamp> {
 fn with_variables(mut words: Vec<String>) -> anyhow::Result<Vec<String>> {
     let end = words.iter().position(|word| word == "--").unwrap_or(words.len());
     for option in RunArgs::augment_args(clap::Command::new("")).get_arguments() {
-        let (Some(name), Some(value)) = (option.get_long(), option.get_env().and_then(std::env::var_os)) else { continue };
+        let (Some(name), Some(value)) = (option.get_long(), option.get_env().and_then(std::env::var_os)) else {
+            continue;
+        };
         let flag = format!("--{name}");
         if !words.iter().any(|word| word.split('=').next() == Some(&flag)) {
             words.insert(end, format!("{flag}={}", text(value)?));

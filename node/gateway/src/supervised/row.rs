@@ -26,7 +26,7 @@ pub(super) enum Content {
     /// The body of a chat request, and the messages that train.
     Chat {
         body: String,
-        answers: Vec<Answer>,
+        answers: Vec<TrainedMessage>,
     },
     Text {
         prompt: String,
@@ -37,7 +37,7 @@ pub(super) enum Content {
 
 /// A message that trains.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Answer {
+pub(super) struct TrainedMessage {
     pub(super) at: usize,
     pub(super) is_truncated: bool,
 }
@@ -187,7 +187,7 @@ impl Row {
             let is_truncated = message.as_object_mut().and_then(|it| it.shift_remove(TRUNCATED)) == Some(true.into());
             notes.extend(is_truncated.then_some(Note::UnlikeTrl(Difference::Reads(TRUNCATED))));
             if as_openai(at, message, &tools, &mut notes)? && at >= given.max(1) {
-                answers.push(Answer { at, is_truncated });
+                answers.push(TrainedMessage { at, is_truncated });
             }
         }
         let roles: Vec<_> = messages[given..].iter().filter_map(|message| message["role"].as_str()).collect();

@@ -1,6 +1,6 @@
 //! The tokens of a conversation, turn by turn as in an episode.
 
-use super::row::Answer;
+use super::row::TrainedMessage;
 use super::{Difference, Note, TranscriptError};
 use crate::request::{Chat, Conversation, Message, Role};
 use crate::text::ChatFormat;
@@ -18,7 +18,7 @@ const SHORT: usize = 3;
 pub(super) fn tokenize(
     format: &ChatFormat,
     chat: &Chat<'_>,
-    answers: &[Answer],
+    answers: &[TrainedMessage],
 ) -> Result<(Vec<TokenSequence>, BTreeSet<Note>), TranscriptError> {
     let new =
         || Turns { format, chat, sequences: Vec::new(), notes: BTreeSet::new(), previous: None, has_thoughts: false };
@@ -26,7 +26,7 @@ pub(super) fn tokenize(
     let whole = format.encode(&format.render_full(&all.messages, &all.context, false)?)?;
     let is_whole = |turns: &Turns<'_>| matches!(&turns.sequences[..], [only] if whole.starts_with(&only.tokens));
     let mut turns = new();
-    let mut continues = |answer: &Answer| turns.add(*answer, true).is_ok() && turns.sequences.len() == 1;
+    let mut continues = |answer: &TrainedMessage| turns.add(*answer, true).is_ok() && turns.sequences.len() == 1;
     if !(answers.len() > SHORT && answers.iter().all(&mut continues) && is_whole(&turns)) {
         turns = new();
         answers.iter().try_for_each(|answer| turns.add(*answer, false))?;
@@ -55,7 +55,11 @@ impl<'a> Turns<'a> {
     }
 
     /// Adds an answer with its prompt.
-    fn add(&mut self, Answer { at, is_truncated }: Answer, skips_history: bool) -> Result<(), TranscriptError> {
+    fn add(
+        &mut self,
+        TrainedMessage { at, is_truncated }: TrainedMessage,
+        skips_history: bool,
+    ) -> Result<(), TranscriptError> {
         let (format, messages) = (self.format, &self.chat.messages);
         let first_answer = messages.iter().skip(1).position(|m| m.role == Role::Assistant).map_or(0, |at| at + 1);
         let resumed = self.previous.filter(|_| skips_history).unwrap_or(first_answer);

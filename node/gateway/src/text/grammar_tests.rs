@@ -438,7 +438,8 @@ fn every_grammar_allows_null_where_a_schema_is_nullable() {
     });
     let schema = json!({ "type": "object", "properties": properties, "required": ["a", "b", "c", "d", "nullable"] });
     let arguments = json!({ "a": null, "b": null, "c": null, "d": [null], "nullable": true });
-    let marks = ["<tool_call>", "", "<function=", MINICPM, GEMMA, "<arg_key>", "<|tool_call_start|>", "<function_calls>"];
+    let marks =
+        ["<tool_call>", "", "<function=", MINICPM, GEMMA, "<arg_key>", "<|tool_call_start|>", "<function_calls>"];
     for (mark, strict) in marks.into_iter().flat_map(|mark| [(mark, false), (mark, true)]) {
         let model = model(mark, &[]);
         let functions = vec![Function { name: "f", parameters: Some(&schema), strict }];

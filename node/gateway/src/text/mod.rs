@@ -444,7 +444,14 @@ impl ChatFormat {
         prompt: &[u32],
     ) -> Box<dyn ToolCallParser> {
         let has_known_tags = self.thinks && !self.thought_tags.is_message;
-        let described = |prompt_end| Box::new(DescribedFormat::new(Arc::clone(&self.template), functions, prompt_end, self.response_quotes_strings));
+        let described = |prompt_end| {
+            Box::new(DescribedFormat::new(
+                Arc::clone(&self.template),
+                functions,
+                prompt_end,
+                self.response_quotes_strings,
+            ))
+        };
         let answer: Box<dyn ToolCallParser> = match (format, functions) {
             (ToolFormat::ResponseTemplate, _) if !has_known_tags => described(self.end_of(prompt)),
             (ToolFormat::ResponseTemplate, Some(_)) => described(String::new()),

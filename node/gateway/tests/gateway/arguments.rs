@@ -97,12 +97,16 @@ fn results_without_ids_are_matched_with_their_calls_in_order() {
         ([None, None], [Some("1"), Some("2")]),
         ([Some("1"), None], [Some("1"), None]),
     ] {
-        let calls = json!({ "role": "assistant", "tool_calls": [call("f", ids_of_calls[0]), call("g", ids_of_calls[1])] });
+        let calls =
+            json!({ "role": "assistant", "tool_calls": [call("f", ids_of_calls[0]), call("g", ids_of_calls[1])] });
         let prompt = json!([user("q"), calls, result("of f", ids_of_results[0]), result("of g", ids_of_results[1])]);
         let row = json!({ "prompt": prompt, "completion": [{ "role": "assistant", "content": "a" }], "tools": calc() });
         for read in [tokenize(&format, &row.to_string()), tokenize_prompt(&format, &row.to_string(), &[])] {
             let text = format.decode_all(&read.unwrap().sequences[0].tokens);
-            assert!(["f", "g"].iter().all(|it| text.contains(&format!("response:{it}{{value:<|\"|>of {it}"))), "{text}");
+            assert!(
+                ["f", "g"].iter().all(|it| text.contains(&format!("response:{it}{{value:<|\"|>of {it}"))),
+                "{text}"
+            );
         }
     }
 }

@@ -51,7 +51,8 @@ async fn converse(family: &Family, agent: &Agent<'_>, seed: u64) -> Vec<Vec<Valu
         if has_tools && turn < 2 && chance(80) {
             let mut calls = vec![call("a1b2c3d40", &json!({ "a": "1.10", "b": turn }))];
             calls.extend(chance(30).then(|| call("a1b2c3d41", &json!({ "c": true }))));
-            answer = json!({ "role": "assistant", "content": if chance(30) { "Wait." } else { "" }, "tool_calls": calls });
+            answer =
+                json!({ "role": "assistant", "content": if chance(30) { "Wait." } else { "" }, "tool_calls": calls });
         }
         answer["reasoning_content"] = json!(chance(50).then_some("Let me look."));
         // Some templates refuse a system message, for example.
@@ -69,7 +70,8 @@ async fn converse(family: &Family, agent: &Agent<'_>, seed: u64) -> Vec<Vec<Valu
             answer.as_object_mut().unwrap().retain(|key, _| !key.starts_with("reasoning"));
         }
         let ids = answer["tool_calls"].as_array().into_iter().flatten().map(|call| &call["id"]);
-        let results: Vec<_> = ids.map(|id| json!({ "role": "tool", "tool_call_id": id, "content": "12 left" })).collect();
+        let results: Vec<_> =
+            ids.map(|id| json!({ "role": "tool", "tool_call_id": id, "content": "12 left" })).collect();
         messages.push(answer);
         messages.extend(if results.is_empty() { vec![user("And then?")] } else { results });
         if chance(15) {
@@ -119,7 +121,8 @@ async fn check(family: &Family, seeds: u64) -> (usize, Vec<String>) {
         let (agent, completion) = (world.begin().await, format.decode_all(&tokens));
         let body = |call| request(path, &function("forecast"), &false.into(), call);
         let (_, reply) = family.model.ask(path, Some(&agent.key), body(None), &completion).await;
-        let mut second = request(CHAT, &function("forecast"), &false.into(), Some(&reply).filter(|it| !it.name.is_empty()));
+        let mut second =
+            request(CHAT, &function("forecast"), &false.into(), Some(&reply).filter(|it| !it.name.is_empty()));
         second["chat_template_kwargs"] = first["chat_template_kwargs"].clone();
         if let Some(tokens) = family.spelling(&second, &json!({ "role": "assistant", "content": "It rains." }))
             && !reply.name.is_empty()
@@ -138,7 +141,9 @@ async fn check(family: &Family, seeds: u64) -> (usize, Vec<String>) {
     assert_eq!(json!(texts[0].content), json!({ "prompt": "1+1=", "completion": "2", "truncated": false }));
     all.extend(texts.into_iter().map(|row| ("text".to_owned(), row)));
     let differing = all.iter().filter_map(|(what, row)| {
-        if std::env::var_os("SHOW").is_some() && row.difference.is_some() { eprintln!("ROW {} {what} {}", family.name, json!(row)); }
+        if std::env::var_os("SHOW").is_some() && row.difference.is_some() {
+            eprintln!("ROW {} {what} {}", family.name, json!(row));
+        }
         Some(format!("{what}: {:?}", row.difference?))
     });
     (all.len(), differing.collect())

@@ -57,8 +57,15 @@ impl Reader<'_> {
     }
 
     /// Keys with their values. No key may come twice.
-    fn members(&mut self, key: fn(&mut Self) -> Option<String>, sign: char, close: char, depth: usize) -> Option<Value> {
-        let pairs = self.items(close, |reader| Some((key(reader)?, reader.take(sign).and_then(|()| reader.value(depth))?)))?;
+    fn members(
+        &mut self,
+        key: fn(&mut Self) -> Option<String>,
+        sign: char,
+        close: char,
+        depth: usize,
+    ) -> Option<Value> {
+        let pairs =
+            self.items(close, |reader| Some((key(reader)?, reader.take(sign).and_then(|()| reader.value(depth))?)))?;
         let count = pairs.len();
         Some(Map::from_iter(pairs)).filter(|members| members.len() == count).map(Value::Object)
     }

@@ -45,7 +45,9 @@ impl DescribedFormat {
     fn typed_arguments(&self, call: &ParsedCall) -> String {
         let parameters = self.functions.as_ref().and_then(|all| all.get(&call.name));
         let typed = |(key, value): (&String, &Value)| match (parameters.map(|all| all.spelling(key)), value) {
-            (Some(spelling @ Spelling::Literal(types)), Value::String(text)) if !(self.quotes_strings && types.has_string()) => {
+            (Some(spelling @ Spelling::Literal(types)), Value::String(text))
+                if !(self.quotes_strings && types.has_string()) =>
+            {
                 format!("{}: {}", Value::from(key.as_str()), spelling.json(text))
             }
             _ => format!("{}: {}", Value::from(key.as_str()), spaced(value)),

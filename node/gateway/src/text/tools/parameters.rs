@@ -149,7 +149,9 @@ fn spelling(schema: &Value, root: &Value, strict: bool) -> Spelling {
         let parts = ["anyOf", "oneOf", "allOf"].into_iter().filter_map(|key| schema[key].as_array()).flatten();
         let parts: Vec<_> = parts.chain(target(schema, root)).take(SUBSCHEMAS_MAX).collect();
         types |= match (listed(schema), &schema["type"]) {
-            (Some(values), _) => values.iter().take(SUBSCHEMAS_MAX).fold(0, |all, value| all | Types::of(&value.to_string()).0),
+            (Some(values), _) => {
+                values.iter().take(SUBSCHEMAS_MAX).fold(0, |all, value| all | Types::of(&value.to_string()).0)
+            }
             (None, Value::String(name)) => Types::named(name).0,
             (None, Value::Array(names)) => {
                 names.iter().take(SUBSCHEMAS_MAX).filter_map(Value::as_str).fold(0, |all, n| all | Types::named(n).0)
