@@ -123,7 +123,7 @@ class Service(Case):
         self.assertIn(f'"{link}"', (self.out / "systemd/user/starling.service").read_text())
         Node(self, data, program=[link, "--data", data, "service", "run"])
         with self.assertRaisesRegex(urllib.error.HTTPError, "401"):
-            urllib.request.urlopen(json.loads((data / "node.json").read_text())["http"] + "/v1/models")
+            urllib.request.urlopen(json.loads((data / "node.json").read_text())["http"] + "/v1/completions", b"{}")
         # A second node on the directory fails, and the log has its error.
         subprocess.run([link, "--data", data, "service", "run"], capture_output=True, check=False)
         self.assertRegex((data / "node.log").read_text(), "(?s)INFO.*\nstarling: ")

@@ -20,8 +20,8 @@ use std::path::PathBuf;
 const FILE: &str = "service.json";
 const LOG: &str = "node.log";
 /// The beginnings of the variables that a node or its engines read, although they stand for no option.
-const READ_VARIABLES: [&str; 7] =
-    ["STARLING_LOG", "CUDA_VISIBLE_", "VK_", "HF_", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
+const READ_VARIABLES: [&str; 8] =
+    ["STARLING_LOG", "CUDA_VISIBLE_", "VK_", "HF_HOME", "HF_ENDPOINT", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
