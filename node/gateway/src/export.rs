@@ -4,7 +4,7 @@ pub use crate::message_log::{LoggedCall, LoggedMessage};
 
 use crate::message_log::{Context, MessageLog};
 use crate::supervised::tokenize;
-use crate::text::{ChatFormat, TranscriptMessage, sampled};
+use crate::text::{ChatFormat, ToolFormat, TranscriptMessage, sampled};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
@@ -167,12 +167,27 @@ impl Source<'_> {
             self.checked(RowContent::Chat { messages, tools: tools.clone(), chat_template_kwargs }, turns)
         };
         let as_it_is = row(messages.clone());
-        // Some templates write a line break between a text and a call, which the agent gets as a part of the text.
-        let mut trimmed = messages;
-        let before_calls = trimmed.iter_mut().map(|it| &mut it.message).filter(|it| !it.tool_calls.is_empty());
-        let removed = before_calls.filter_map(|it| it.content.ends_with('\n').then(|| it.content.pop())).count();
-        let retried = (as_it_is.difference.is_some() && removed > 0).then(|| row(trimmed));
+        let has_calls = messages.iter().any(|it| !it.message.tool_calls.is_empty());
+        let retried = (as_it_is.difference.is_some() && has_calls).then(|| row(self.as_written(messages, turns)));
         retried.filter(|row| row.difference.is_none()).unwrap_or(as_it_is)
+    }
+
+    /// `messages` without two things in which the agent's copy of a call may differ from what the model wrote.
+    fn as_written(&self, mut messages: Vec<RowMessage>, turns: &[Sampled]) -> Vec<RowMessage> {
+        let own = turns.iter().filter(|(turn, _)| self.owns(*turn));
+        for (RowMessage { message, .. }, (_, span)) in messages.iter_mut().filter(|it| it.weight == Some(1)).zip(own) {
+            // Some templates write a line break between a text and a call, which the agent gets as a part of the text.
+            if !message.tool_calls.is_empty() && message.content.ends_with('\n') {
+                message.content.pop();
+            }
+            // Mistral's models write an id for each call, while the agent gets one from the node.
+            if self.format.tool_format() == ToolFormat::Mistral {
+                let text = self.format.decode(&self.timeline.tokens[span.clone()]);
+                let ids = text.split("}, \"id\": \"").skip(1).filter_map(|rest| rest.split('"').next());
+                message.tool_calls.iter_mut().zip(ids).for_each(|(call, id)| call.id = Some(id.to_owned()));
+            }
+        }
+        messages
     }
 
     fn text_row(&self, sampled: &Sampled) -> ExportedRow {

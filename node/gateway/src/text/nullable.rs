@@ -22,10 +22,10 @@ fn spell_out(schema: &mut Map<String, Value>) {
         schema.insert("anyOf".into(), json!([own, { "type": "null" }]));
         return;
     }
-    for (key, null) in [("type", json!("null")), ("enum", Value::Null), ("anyOf", json!({ "type": "null" }))] {
+    for (key, nothing) in [("type", json!("null")), ("enum", Value::Null), ("anyOf", json!({ "type": "null" }))] {
         match schema.get_mut(key) {
-            Some(Value::Array(all)) if !all.contains(&null) => all.push(null),
-            Some(one @ Value::String(_)) if *one != null => *one = json!([one, null]),
+            Some(Value::Array(all)) if !all.contains(&nothing) => all.push(nothing),
+            Some(one @ Value::String(_)) if *one != nothing => *one = json!([one, nothing]),
             _ => {}
         }
     }

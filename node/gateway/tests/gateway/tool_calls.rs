@@ -33,10 +33,10 @@ pub(super) fn function(name: &str) -> Value {
     json!({ "name": name, "description": "Looks up.", "parameters": { "type": "object", "properties": properties } })
 }
 
-fn any_calls(with_backslashes: bool) -> impl Strategy<Value = Calls> {
+fn any_calls(with_escapes: bool) -> impl Strategy<Value = Calls> {
     let mut parts =
-        vec!["x", "42", "true", " ", "\n", "é🙂", "'", "\"", "<", "</", ">", "&", "{", "}", "[", "]", ",", ":", "f(1)"];
-    parts.extend(["\\", "\\n"].into_iter().filter(|_| with_backslashes));
+        vec!["x", "42", "true", " ", "\n", "é🙂", "<", "</", ">", "&", "{", "}", "[", "]", ",", ":", "f(1)"];
+    parts.extend(["\\", "\\n", "'", "\""].into_iter().filter(|_| with_escapes));
     let text = || prop::collection::vec(prop::sample::select(parts.clone()), 0..6).prop_map(|parts| parts.concat());
     let values = (text(), any::<i32>(), any::<bool>(), text(), any::<[bool; 5]>());
     let arguments = values.prop_map(|(a, b, c, inner, given)| {
@@ -196,7 +196,7 @@ impl Family {
 
     fn check_random_calls(&self, cases: u32) -> Result<(), String> {
         let sample = self.render(&[(NAMES[0].into(), json!({ "a": "\\" }))], None).unwrap().1;
-        // Such a template prints a backslash and an n exactly as its siblings print a line break.
+        // Such a template prints strings that Python reads as other ones: `\n` as a line break, and `''` as nothing.
         let is_ambiguous =
             self.format().tool_format() == ToolFormat::Lfm2 && !self.format().decode(&sample).contains("\\\\");
         let inputs = (
