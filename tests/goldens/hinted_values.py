@@ -1,5 +1,8 @@
 """Prints the definition that `Tool.of` writes for each kind of type hint, with seeded values of that type."""
 
+# Python 3.9 has no `X | Y` for values.
+# ruff: noqa: UP007, UP045
+
 import enum
 import json
 import pathlib

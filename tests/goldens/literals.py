@@ -9,7 +9,7 @@ pick = random.Random(91).choice
 SPACES = ["", "", "", " ", "  ", "\n", "\t", " # a 'comment', too\n", "\\\n", "\r\n"]
 PIECES = [
     *"ab Z09é🙂#,:=()[]{}/\t", "\\\\", "\\'", '\\"', "\\\n", "None",
-    *r"\a \b \f \n \r \t \v \0 \12 \101 \777 \8 \x41 \xe9 \u00e9 \u2028 \U0001F600 \ud83d\ude00 \d \/ \é".split(),
+    *r"\a \b \f \n \r \t \v \0 \12 \101 \777 \8 \x41 \xe9 \u00e9 \u2028 \U0001F600 \ud83d\ude00 \d \/ \é".split(),  # noqa: SIM905
     r"\N{BULLET}", r"\N{greek small letter alpha}", r"\N{CJK UNIFIED IDEOGRAPH-4E2D}",
 ]
 REFUSED = [
@@ -26,8 +26,8 @@ def digits(alphabet: str = "0123456789") -> str:
 def number() -> str:
     exponent = pick("eE") + pick(["", "+", "-"]) + pick(["0", "7", "1_2", "099"])
     written = pick([
-        pick("123456789") + digits(), digits("0"), pick(["0x", "0X_"]) + digits("0123456789abcdefE"), pick(["0o", "0O"]) + digits("01234567"),
-        pick(["0b", "0B_"]) + digits("01"), digits() + exponent,
+        pick("123456789") + digits(), digits("0"), pick(["0x", "0X_"]) + digits("0123456789abcdefE"),
+        pick(["0o", "0O"]) + digits("01234567"), pick(["0b", "0B_"]) + digits("01"), digits() + exponent,
         pick([f"{digits()}.", f".{digits()}", f"{digits()}.{digits()}"]) + pick(["", exponent]),
     ])
     return pick(["{}", "{}", "{}", "-{}", "+{}", "- {}", "-({})"]).format(written)
@@ -44,7 +44,7 @@ def literal(depth: int) -> str:
     kind = pick(["number", "string", "string", "constant", *(["[]", "()", "{}"] if depth else [])])
     if kind not in ("[]", "()", "{}"):
         return number() if kind == "number" else string() if kind == "string" else pick(["True", "False", "None"])
-    keys = [f"{pick([repr(f'k{index}'), f'{index}', f'{index}.5'])}{pick(SPACES)}:" if kind == "{}" else "" for index in range(pick(range(4)))]
+    keys = [pick(["'k{}'", "{}", "{}.5"]).format(index) + pick(SPACES) + ":" if kind == "{}" else "" for index in range(pick(range(4)))]
     items = [key + pick(SPACES) + literal(depth - 1) + pick(SPACES) for key in keys]
     return kind[0] + ",".join(items) + pick(["", "," if items else ""]) + pick(SPACES) + kind[1]
 

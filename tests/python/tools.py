@@ -48,8 +48,9 @@ class Tools(Scripted):
         self.assertEqual(self.results()[:3], ["6", "{'ab': 2}", "{'error': 'Tool divide not found.'}"])
         self.assertIn("unexpected keyword argument 'c'", self.results()[3])
         self.assertEqual(self.messages[-1], {"role": "assistant", "content": "Six!"})
-        counts = {"calls": 4, "failures": 2, "unknown": 1, "unparsed": 0, "multiply/calls": 2, "multiply/failures": 1, "lengths/failures": 0}
+        counts = {"calls": 4, "failures": 2, "unknown": 1, "multiply/calls": 2, "multiply/failures": 1, "lengths/failures": 0}
         self.assertEqual({name: step.metrics[f"metrics/tools/{name}"] for name in counts}, counts)
+        self.assertEqual(step.metrics["metrics/tools/unparsed"], 0)
         self.assert_told("a call of the tool `multiply` failed, .* TypeError")
 
     def test_environments_are_reset_reused_and_chosen_by_their_column(self):
