@@ -65,7 +65,7 @@ async fn calls_that_cannot_be_parsed_are_counted() {
         let agent = model.world.begin().await;
         let body = request(CHAT, &function("forecast"), &Value::Null, None);
         let (_, reply) = model.ask(CHAT, Some(&agent.key), body, &format!("{completion}</s>")).await;
-        assert_eq!(agent.done().await.rollout.metrics["tools/unparsed"], unparsed, "{completion}");
+        assert_eq!(agent.done().await.rollout.metrics.get("tools/unparsed"), Some(&unparsed), "{completion}");
         assert!(unparsed == 0.0 || serde_json::from_str::<Value>(&reply.arguments).is_err(), "{reply:?}");
     }
 }

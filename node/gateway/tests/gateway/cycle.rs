@@ -62,7 +62,8 @@ async fn an_episode_with_a_tool_reuses_exact_tokens_and_seals_a_rollout_that_ver
     assert_eq!(end["rollout"], verified.id.to_string());
     let rollout = &verified.rollout;
     assert_eq!((&rollout.reward, rollout.agent.as_str()), (&0.5.into(), "tester"));
-    assert_eq!(rollout.metrics, BTreeMap::from([("steps".into(), 2.0), ("right".into(), 1.0), ("late".into(), 0.0)]));
+    let metrics = [("steps", 2.0), ("right", 1.0), ("late", 0.0), ("tools/unparsed", 0.0)];
+    assert_eq!(rollout.metrics, BTreeMap::from(metrics.map(|(name, value)| (name.to_owned(), value))));
     assert_eq!(rollout.timelines.len(), 1);
     let finishes: Vec<_> = rollout.turns.iter().map(|t| (t.finish, t.fork_cause.clone())).collect();
     let stop = (FinishReason::Stop, None);
