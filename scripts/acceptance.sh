@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu guest pairs int4 int4_recipes images browser publish homes timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -25,7 +25,7 @@ notebook() {
   environment "$venv" tests/python/requirements-notebook.txt || return
   # TRL's reward functions need none of its dependencies.
   "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps trl==1.21.0 || return
-  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/notebook.py
+  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/notebook.py "$target"
 }
 # TRL and Optuna lie beside the engine's PyTorch, and not in its environment, which stays as users get it.
 with_trl() {
@@ -122,6 +122,13 @@ cuda_stub() { on_cuda_stub sampler; }
 cuda_stub_trainer() { on_cuda_stub trainer; }
 cuda_stub_node() { on_cuda_stub node; }
 cuda_cards() { install_cuda_stub && STARLING_TEST_CALM_S=120 PATH="$target/release:$PATH" python3 tests/python/cuda_cards.py; }
+first_gpu() {
+  local venv="$target/venv-wheel"
+  install_cuda_stub && scripts/fetch_models.sh "$target/models" qwen3 && make packages && python3 -m venv "$venv" || return
+  STARLING_TEST_PYTHON_ENGINE="$venv/bin/python" trl_templates "$target/trl" || return
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --force-reinstall "$target"/packages/*.whl &&
+    STARLING_TEST_QWEN3="$target/models/qwen3" "$venv/bin/python" tests/python/first_gpu.py
+}
 guest() (
   . scripts/vulkan.sh && vulkan "$target/vulkan" && llama_cpp "$target" &&
     STARLING_TEST_CALM_S=120 PATH="$target/release:$PATH" python3 tests/python/guest.py LlamaCpp && ignored volunteers::guest
@@ -219,7 +226,7 @@ subject() {
     babyai) echo "${learning[@]}" node/compute/src/grammar examples/python/babyai.py tests/python/babyai_pool.py ;;
     conformance) echo node/gateway tests/conformance scripts/conformance.sh docs/reference/compatibility.md ;;
     environments) echo examples/environments examples/agents examples/helpers node/agents scripts/environments.sh ;;
-    notebook) echo "${python[@]}" tests/python/{notebook.py,requirements-notebook.txt} ;;
+    notebook) echo "${python[@]}" examples/python/first_gpu.ipynb tests/python/{notebook.py,requirements-notebook.txt} ;;
     comparisons) echo "${python[@]}" "${learning[@]}" node/job node/checkpoint node/gateway/src/{text,supervised.rs} tests/python/{,tool_}comparisons.py ;;
     recipes) echo "${python[@]}" "${learning[@]}" examples/python tests/python/recipes.py tests/tests/pins.rs ;;
     bfcl) echo "${learning[@]}" examples/python/bfcl.py examples/environments/bfcl node/gateway/src/text ;;
@@ -230,6 +237,7 @@ subject() {
     cuda_stub | cuda_stub_trainer) echo "${external[@]}" tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
     cuda_stub_node) echo node/external node/doctor node/bench/src/benchmarks/gpu tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
     cuda_cards) echo node/external node/daemon/src/guest tests/python/cuda_{stub,cards.py} :!tests/python/cuda_stub/limits.json ;;
+    first_gpu) echo "${python[@]}" node/external docs/getting-started/first-gpu.md tests/python/{cuda_stub,first_gpu.py} :!tests/python/cuda_stub/limits.json ;;
     guest) echo node/daemon/src/guest node/llama node/machine tests/python/guest.py tests/tests/volunteers/guest.rs ;;
     pairs) echo "${external[@]}" node/job tests/python/pairs.py ;;
     int4) echo "${external[@]}" node/llama tests/tests/int4.rs ;;

@@ -192,6 +192,8 @@ class Episode:
     """`"train"`, or `"eval"` in an evaluation."""
     environment_seed: int | None = None
     """A seed for the environment, which the episodes of a group share. It is `None` on a node of release 0.4.0 or older."""
+    request_fields: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """The `chat_template_kwargs` and other fields that `starling.train` got. `chat` sends them; give an SDK them as `extra_body`."""
 
     @property
     def anthropic_base_url(self) -> str:
@@ -210,7 +212,7 @@ class Episode:
         """
         request = urllib.request.Request(
             f"{self.base_url}/chat/completions",
-            json.dumps({"model": self.model, "messages": messages, **fields}).encode(),
+            json.dumps({"model": self.model, "messages": messages, **_with_defaults(self, messages, fields)}).encode(),
             {
                 "Authorization": f"Bearer {self.api_key}",
                 "Content-Type": "application/json",
@@ -252,6 +254,18 @@ class Episode:
         finally:
             if hasattr(environment, "close"):
                 environment.close()
+
+
+def _with_defaults(episode: Episode, messages: list[dict], fields: dict[str, Any]) -> dict[str, Any]:
+    """The `fields` of one request, with those of the episode that it does not set."""
+    defaults = dict(episode.request_fields)
+    # A `tool_choice` that also applied after a tool's result would never let the model answer.
+    if "tool_choice" in defaults and (not fields.get("tools") or any(message.get("role") == "tool" for message in messages[-1:])):
+        del defaults["tool_choice"]
+    merged = {**defaults, **fields}
+    if "chat_template_kwargs" in defaults:
+        merged["chat_template_kwargs"] = {**defaults["chat_template_kwargs"], **(fields.get("chat_template_kwargs") or {})}
+    return merged
 
 
 def _play(episode: Episode, environment: Environment) -> Result:

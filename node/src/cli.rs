@@ -274,6 +274,12 @@ pub enum EngineCommand {
         /// one on the PATH.
         #[arg(long, value_name = "PATH")]
         python: Option<PathBuf>,
+        /// Install vLLM although NVIDIA's driver is too old for it, as for an image that will run elsewhere.
+        #[arg(long)]
+        force: bool,
+        /// Install nothing, and fail, unless vLLM can run on a GPU of this machine.
+        #[arg(long, conflicts_with = "force")]
+        require_gpu: bool,
     },
     /// Show the versions of the engines, the GPUs, and the largest models that each GPU can serve and train.
     ///
@@ -340,6 +346,9 @@ pub enum JobCommand {
         /// Check that the model can take the `prompt` of the tasks, for agents that send it as it is.
         #[arg(long)]
         check_prompts: bool,
+        /// Before any weights are downloaded, write the node's check of the job to standard error, as one line of JSON.
+        #[arg(long)]
+        show_check: bool,
     },
     /// Show a job's first rows as its model will see them, with the trained tokens marked, the lengths of all rows, and
     /// the columns that are not used. Nothing is submitted, and no weights are loaded.

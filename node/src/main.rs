@@ -161,8 +161,9 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
             node::pause(&client()?, length.context("--for").map_err(BadInput::wrap)?, json).await?;
         }
         Command::Node(NodeCommand::Resume) => node::resume(&client()?, json).await?,
-        Command::Engine(EngineCommand::Install { engine, from, python }) => {
-            tokio::task::block_in_place(|| engine::install(&data()?, engine.parse()?, from, python.as_deref(), json))?;
+        Command::Engine(EngineCommand::Install { engine, from, python, force, require_gpu }) => {
+            let options = engine::VllmOptions { python: python.as_deref(), force, require_gpu };
+            tokio::task::block_in_place(|| engine::install(&data()?, engine.parse()?, from, options, json))?;
         }
         Command::Engine(EngineCommand::Status { engine_python }) => {
             tokio::task::block_in_place(|| engine::status(&data()?, engine_python.as_deref(), json))?;
@@ -183,8 +184,8 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Top => top::top(&client()?).await?,
         Command::Completions(args) => shell::completions(&args)?,
         Command::Man(args) => shell::man(&args)?,
-        Command::Job(JobCommand::Submit { file, check_prompts }) => {
-            job::submit(&client()?, &file, check_prompts, json).await?
+        Command::Job(JobCommand::Submit { file, check_prompts, show_check }) => {
+            job::submit(&client()?, &file, check_prompts, show_check, json).await?
         }
         Command::Job(JobCommand::Preview(args)) => job::preview(&client()?, &args, json).await?,
         Command::Job(JobCommand::Evaluate(asked)) => job::evaluate(&client()?, asked, json).await?,

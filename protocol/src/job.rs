@@ -12,6 +12,7 @@ use crate::manifest::Manifest;
 use crate::mix::{TaskWeight, silent_step};
 use crate::role::{self, Roles};
 use crate::roster::Strangers;
+use crate::script::ScriptSettings;
 use crate::teacher::TeacherSpec;
 use crate::timeline::HistoryRule;
 use crate::volunteers::TEMPERATURE_MIN;
@@ -315,6 +316,9 @@ pub struct JobSpec {
     /// The limits of an episode, and what happens at them.
     #[serde(default)]
     pub episode: EpisodeSpec,
+    /// How the Python script that submitted the job runs its episodes. Leaders do not read it.
+    #[serde(default)]
+    pub script: Option<Box<ScriptSettings>>,
 }
 
 /// Most deployers of a job.
@@ -481,6 +485,7 @@ impl JobSpec {
         }
         self.validate_draw()?;
         self.episode.validate()?;
+        self.script.as_deref().map_or(Ok(()), ScriptSettings::validate)?;
         need(self.tasks.len() <= 64, "tasks", "at most 64 task sets", self.tasks.len())?;
         need(
             self.has_callers_tasks() || !self.collection.needs_callers_tasks(),

@@ -57,6 +57,7 @@ pub mod role;
 pub mod rollout;
 pub mod roster;
 pub mod sampling;
+pub mod script;
 pub mod set_aside;
 pub mod shared_step;
 pub mod signed;

@@ -177,6 +177,9 @@ pub struct JobSettings {
     /// Null if the job does not set it.
     #[serde(default)]
     pub straggler_timeout_s: Option<u32>,
+    /// How a Python script runs its episodes; null once the job is over.
+    #[serde(default)]
+    pub script: Option<Box<crate::script::ScriptSettings>>,
 }
 
 /// A formula of a job, for people.
@@ -225,6 +228,7 @@ impl From<&JobState> for JobStatus {
                 warm_start: job.spec.warm_start,
                 formulas: PrintedFormula::all_of(&job.spec),
                 straggler_timeout_s: job.spec.straggler_timeout_s,
+                script: job.spec.script.clone().filter(|_| job.end.is_none()),
             }),
         }
     }

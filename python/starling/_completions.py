@@ -7,12 +7,14 @@ import json
 from typing import Any
 
 from . import _images
-from ._agent import Episode, Message, ToolRun
-from ._errors import Error, Notices
+from ._agent import Episode, Message, ToolRun, _with_defaults
+from ._errors import EpisodeError, Error, Notices
 from ._node import Node, Refused
 
 # The submission names a message's other keys.
 _MESSAGE_KEYS = ("role", "content", "name", "reasoning_content", "reasoning", "tool_calls", "tool_call_id")
+# Fields that only a request with messages can have.
+_CHAT_FIELDS = ("response_format", "reasoning_effort", "tool_choice", "parallel_tool_calls")
 
 
 class BadPrompt(Error):
@@ -51,8 +53,9 @@ class Conversation:
 
     def chat(self, added: list[dict[str, Any]]) -> Message:
         messages = [_as_openai(message) for message in [*self.prompt, *added]]
+        fields = _with_defaults(self._episode, messages, self._fields)
         try:
-            response = _post(self._node, self._episode, "/v1/chat/completions", messages=messages, return_token_ids=True, **self._fields)
+            response = _post(self._node, self._episode, "/v1/chat/completions", messages=messages, return_token_ids=True, **fields)
         except Refused as error:
             if added or error.status not in (400, 413):
                 raise
@@ -89,8 +92,13 @@ def complete(node: Node, episode: Episode, notices: Notices) -> Completion:
         return Completion([{"role": "assistant", "content": text_of(conversation.ids)}], conversation.ids, conversation.prompt)
     if not isinstance(prompt, str):
         raise BadPrompt(f"expected a column `prompt` with a text or a list of messages, got {prompt!r:.80} among {list(episode.task)}")
+    fields = dict(episode.request_fields)
+    if fields.pop("chat_template_kwargs", None):
+        notices.add("`chat_template_kwargs` has no effect on a prompt that is a text, which gets no chat template")
+    if unusable := [name for name in _CHAT_FIELDS if name in fields]:
+        raise EpisodeError(f"with {unusable[0]!r} in `generation_kwargs`, expected a `prompt` that is a list of messages, got a text")
     try:
-        ids = _post(node, episode, "/v1/completions", prompt=prompt, return_token_ids=True)["choices"][0]["token_ids"]
+        ids = _post(node, episode, "/v1/completions", prompt=prompt, return_token_ids=True, **fields)["choices"][0]["token_ids"]
     except Refused as error:
         if error.status in (400, 413):
             raise BadPrompt(str(error)) from None

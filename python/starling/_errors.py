@@ -52,6 +52,12 @@ def notify(message: str) -> None:
     print(f"starling: {printable(message)}\n", end="", file=sys.stderr, flush=True)
 
 
+def warn(*lines: str) -> None:
+    """A notice that must not be overlooked."""
+    rule = "!" * 79
+    print(printable("\n".join([rule, f"starling: WARNING: {lines[0]}", *lines[1:], rule, ""])), end="", file=sys.stderr, flush=True)
+
+
 class Notices:
     """Shows each notice once, and only the first twenty, because each row may have one."""
 

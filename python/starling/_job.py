@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import copy
 import os
 import time
 from collections.abc import Callable, Iterator
@@ -13,7 +12,8 @@ from ._calls import Caller
 from ._episodes import Episodes
 from ._errors import Error, Notices, notify
 from ._failures import FailurePolicy
-from ._metrics import Evaluation, Step, evaluation_of
+from ._loop import function_arguments
+from ._metrics import Evaluation, Step, evaluations_of
 from ._node import PATIENCE_S, Node, Refused
 from ._progress import Progress
 from ._rewards import Rewards
@@ -47,6 +47,8 @@ class Job:
         entry = self._entry()
         self.name = entry["name"]
         self.model = entry["model"]
+        if isinstance(solver, Rewards):
+            solver.expect_steps_of((entry.get("groups_per_step") or 0) * (entry["group_size"] or 0))
         self._steps = StepReader()
         self._is_stopped = False
         first = entry.get("warm_start")
@@ -64,7 +66,7 @@ class Job:
                 notify(f"job {self.name} begins after its warm start, whose steps `job.warm_start` yields")
                 self.warm_start.wait()
             if entry["end"] is None or entry["steps"] > self._steps.last.number:
-                progress = Progress(self._node, entry, copy.deepcopy(self._steps))
+                progress = Progress(self._node, entry, self._steps.last.number, () if solver is None else solver.examples)
             while True:
                 if isinstance(solver, Rewards):
                     solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
@@ -78,22 +80,20 @@ class Job:
                 if episodes is not None and episodes.failure is not None:
                     raise episodes.failure
                 if entry["end"] is not None:
-                    if progress is not None:
-                        progress.finish(entry["steps"])
                     # Its idle environments may hold sessions that the next job needs.
                     self._solver = None
                     return
                 caller.serve(_LOOK_EVERY_S)
                 entry = self._entry(evaluations=False, pause=caller.serve)
         finally:
+            if episodes is not None:
+                episodes.close()
             if progress is not None:
-                progress.close()
+                progress.close(0 if entry["end"] is None else entry["steps"])
             if any(self.retries.values()):
                 notify("retries so far: {error} after an error, and {timeout} after a timeout".format(**self.retries))
             if entry["end"] is None and not self._is_stopped:
-                notify(f"job {self.name} is not over. {how_to_go_on(self._node, self.id)}")
-            if episodes is not None:
-                episodes.close()
+                notify(f"job {self.name} is not over. {how_to_go_on(self._node, entry)}")
 
     def wait(self) -> Job:
         """Runs episodes until the job is over."""
@@ -115,8 +115,7 @@ class Job:
     @property
     def evaluations(self) -> list[Evaluation]:
         """The evaluations that have finished, the oldest first."""
-        entry = self._entry()
-        return [evaluation_of(scores, flat, entry["steps"]) for scores, flat in zip(entry["evaluations"], entry["evaluation_metrics"])]
+        return evaluations_of(self._entry())
 
     @property
     def best(self) -> Evaluation | None:
@@ -216,6 +215,7 @@ def listed_jobs(node: Node) -> list[dict[str, Any]]:
     return sorted((job for job in node.insist("/starling/v1/jobs")["jobs"] if "submitted" in job), key=lambda job: job["submitted"])
 
 
-def how_to_go_on(node: Node, job: str) -> str:
-    call = f"starling.attach({job[:8]!r}, data={str(node.data)!r}, …)"
-    return f"Go on with {call} and its reward or agent, or end it with that job's stop()."
+def how_to_go_on(node: Node, entry: dict[str, Any]) -> str:
+    arguments = [repr(entry["job"][:8]), f"data={str(node.data)!r}", *function_arguments(entry.get("script"))]
+    needs = "" if entry.get("script") else " and its reward or agent"
+    return f"Go on with starling.attach({', '.join(arguments)}){needs}, or end it with that job's stop()."

@@ -46,6 +46,10 @@ def step_of(number: int, summary: dict[str, Any], flat: dict[str, float]) -> Ste
     return Step(number, summary["version"], reward, flat, ends, unscored)
 
 
+def evaluations_of(job: dict[str, Any]) -> list[Evaluation]:
+    return [evaluation_of(scores, flat, job["steps"]) for scores, flat in zip(job["evaluations"], job["evaluation_metrics"])]
+
+
 def evaluation_of(evaluation: dict[str, Any], flat: dict[str, float], last_step: int) -> Evaluation:
     means = [flat.get(f"heldout/{tasks}", flat.get(f"heldout_greedy/{tasks}", math.nan)) for tasks in evaluation["scores"]]
     phase = evaluation["phase"]

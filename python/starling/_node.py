@@ -57,12 +57,17 @@ class Failure:
         return error_in(self.field, self.message)
 
 
+Explain = Callable[[Failure], Error]
+
+
 class Node:
     """Uses the node that runs on `data`, or starts one with `options` that ends with this process."""
 
-    def __init__(self, data: str | os.PathLike[str] | None, options: Sequence[str]) -> None:
-        self.data = Path(data or os.environ.get("STARLING_DATA") or "~/.starling").expanduser().absolute()
+    def __init__(self, data: str | os.PathLike[str] | None, options: Sequence[str], starts: bool = True) -> None:
+        self.data = data_directory(data)
         self._program = program()
+        if not starts:
+            return
         if not self._answers():
             self._start(options)
         elif options and _started.get(self.data) != list(options):
@@ -99,15 +104,21 @@ class Node:
                     raise
             time.sleep(0.5)
 
-    def command(self, *arguments: str, explain: Callable[[Failure], Error] = Failure.as_error) -> Any:
-        """Runs a command, passes its progress and warnings on, and returns its result. `explain` makes the error that it raises."""
+    def command(self, *arguments: str, explain: Explain = Failure.as_error, on_check: Callable[[Any], None] | None = None) -> Any:
+        """Runs a command, passes its progress and warnings on, and returns its result.
+
+        `explain` makes the error that it raises, and `on_check` gets what `job submit --show-check` reports.
+        """
         words = [self._program, "--json-errors", "--data", str(self.data), "--json", *arguments]
         with tempfile.TemporaryFile() as result:
             with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=result, stderr=subprocess.PIPE, encoding="utf-8") as process:
                 try:
                     # A notebook shows only what is written through `sys.stderr`.
                     for line in process.stderr or ():
-                        sys.stderr.write(line)
+                        if on_check and line.startswith('{"checked":'):
+                            on_check(json.loads(line)["checked"])
+                        else:
+                            sys.stderr.write(line)
                     process.wait()
                 finally:
                     # A notebook's interrupt may reach Python alone.
@@ -120,6 +131,18 @@ class Node:
             except (ValueError, LookupError):
                 raise Error(f"`starling {' '.join(arguments)}` exited with {process.returncode}") from None
             raise explain(failure)
+
+    def is_running(self) -> bool:
+        return self._answers()
+
+    def is_own(self) -> bool:
+        """Whether this process started the node that runs."""
+        return self.data in _processes and not self.has_died()
+
+    def restart(self) -> None:
+        """Starts this process's node again, with the same options."""
+        _stop(_processes[self.data], os.getpid())
+        self._start(_started[self.data])
 
     def has_died(self) -> bool:
         """Whether this process started the node and it has ended, so that probably nobody will start it again."""
@@ -161,6 +184,10 @@ class Node:
 # The options and the processes of the nodes that this process started.
 _started: dict[Path, list[str]] = {}
 _processes: dict[Path, subprocess.Popen[bytes]] = {}
+
+
+def data_directory(data: str | os.PathLike[str] | None) -> Path:
+    return Path(data or os.environ.get("STARLING_DATA") or "~/.starling").expanduser().absolute()
 
 
 def _stop(process: subprocess.Popen[bytes], parent: int) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import copy
 import dataclasses
@@ -9,6 +10,7 @@ import functools
 import math
 import re
 import statistics
+import sys
 import threading
 import types
 from collections.abc import Callable, Sequence
@@ -20,10 +22,13 @@ from ._calls import Calls
 from ._completions import BadPrompt, Completion, complete
 from ._errors import EpisodeError, Notices
 from ._node import Node
-from ._solver import task_name
+from ._solver import CALLS_DEFAULT, EXAMPLES_MAX, Example, RequestFields, task_name
 from ._tool_use import ToolUse, call_of_user
 
 RewardFunction = Callable[..., Any]
+
+# Each completion that is sampled has a thread and a connection.
+_SAMPLED_DEFAULT_MAX = 1024
 
 
 @dataclasses.dataclass
@@ -48,7 +53,8 @@ class Rewards:
         self,
         functions: RewardFunction | Sequence[RewardFunction],
         weights: Sequence[float] | None,
-        concurrency: int,
+        concurrency: int | None,
+        fields: RequestFields,
         tool_use: ToolUse | None = None,
         retries_errors: bool = False,
     ) -> None:
@@ -62,21 +68,37 @@ class Rewards:
         for index, (function, weight) in enumerate(zip(listed, weights)):
             if not callable(function):
                 raise TypeError(f"reward: expected a function or a list of functions, got {function!r:.80}")
-            name = _name(function)
+            name = name_of(function)
             is_taken = any(other.name == name for other in self._functions)
             self._functions.append(_Function(f"{name}_{index}" if is_taken else name, function, weight, takes_groups))
         self._tool_use = tool_use
         self._rewarding_classes = tool_use.rewarding_classes() if tool_use else []
         # The part of transformers' `TrainerState` that schedules of rewards read.
         self.state = types.SimpleNamespace(global_step=0, max_steps=0)
+        self._has_environments = tool_use is not None and tool_use.has_environments
+        self.takes_groups = bool(listed or self._rewarding_classes)
+        self.examples: collections.deque[Example] = collections.deque(maxlen=EXAMPLES_MAX)
+        self._fields = fields
+        self._samples_whole_steps = concurrency is None and not self._has_environments
+        self._concurrency = concurrency or CALLS_DEFAULT
+        self._environments, self._reserving = threading.Semaphore(self._concurrency), threading.Semaphore()
+        self._scoring = threading.Semaphore(self._concurrency)
+        self._limit_sampling(self._concurrency)
+        self._notices, self._skipped = Notices(), Notices()
+
+    def expect_steps_of(self, episodes: int) -> None:
+        """A GPU samples a whole step almost as fast as a part of it. Call this before any episode runs."""
+        if self._samples_whole_steps and episodes > self._concurrency:
+            most = max(self._concurrency, min(_SAMPLED_DEFAULT_MAX, _open_files_max() // 3))
+            if episodes > most:
+                self._notices.add(f"{most} of a step's {episodes} completions are sampled at once; for more, raise `ulimit -n` and `concurrency`")
+            self._limit_sampling(min(episodes, most))
+
+    def _limit_sampling(self, completions: int) -> None:
+        self._sampling = threading.Semaphore(completions)
         # Completions that wait for their group hold no slot, and leave room for as many that are sampled.
         # But they hold their environments.
-        self._has_environments = tool_use is not None and tool_use.has_environments
-        self.takes_groups, self.open_max = bool(listed or self._rewarding_classes), concurrency * (1 if self._has_environments else 2)
-        self._concurrency = concurrency
-        self._environments, self._reserving = threading.Semaphore(concurrency), threading.Semaphore()
-        self._sampling, self._scoring = threading.Semaphore(concurrency), threading.Semaphore(concurrency)
-        self._notices, self._skipped = Notices(), Notices()
+        self.open_max = completions * (1 if self._has_environments else 2)
 
     def solve(self, node: Node, calls: Calls, episodes: list[Episode]) -> list[Any]:
         """For each episode the weighted sum of the rewards, and each of them as a metric."""
@@ -86,7 +108,7 @@ class Rewards:
                 with calls.slot(self._reserving):
                     for _ in episodes[: self._concurrency]:
                         after_scoring.enter_context(calls.slot(self._environments))
-            return self._solve(node, calls, episodes, after_scoring)
+            return self._solve(node, calls, [self._fields.given_to(episode) for episode in episodes], after_scoring)
 
     def _solve(self, node: Node, calls: Calls, episodes: list[Episode], after_scoring: contextlib.ExitStack) -> list[Any]:
         def sample(episode: Episode) -> Completion:
@@ -105,6 +127,7 @@ class Rewards:
             self._skipped.add(f"{task_name(first)} is skipped: {error}")
             return [Result(None, {"unscored": True})] * len(episodes)
         if not self.takes_groups:
+            self.examples.append(Example(completions[0].prompt, completions[0].value, None))
             return [_with_tool_run(Result(0.0), completion) for completion in completions]
         if len(episodes) == 1 and first.purpose == "train":
             self._notices.add(
@@ -121,10 +144,12 @@ class Rewards:
         if kind in self._rewarding_classes:
             functions.append(_Function(kind.__name__, kind.get_reward, 1.0))
             by_function.append(calls.each(functools.partial(_environment_score, calls), completions))
-        return [
+        results = [
             self._with_logged(_with_tool_run(self._result(first, functions, scores), completion), scores)
             for completion, scores in zip(completions, zip(*by_function))
         ]
+        self.examples.append(Example(completions[0].prompt, completions[0].value, results[0].reward))
+        return results
 
     def _result(self, episode: Episode, functions: Sequence[_Function], scores: Sequence[_Score]) -> Result:
         given = [(function, score.reward) for function, score in zip(functions, scores) if not math.isnan(score.reward)]
@@ -184,6 +209,15 @@ class Rewards:
         return [_Score(reward, logged) for reward in _rewards(function.name, result, len(completions))]
 
 
+def _open_files_max() -> int:
+    if sys.platform == "win32":
+        return sys.maxsize
+    import resource
+
+    limit, _ = resource.getrlimit(resource.RLIMIT_NOFILE)
+    return sys.maxsize if limit == resource.RLIM_INFINITY else limit
+
+
 def _environment_score(calls: Calls, completion: Completion) -> _Score:
     name = f"{type(completion.environment).__name__}.get_reward"
     (reward,) = _rewards(name, [call_of_user(calls, name, completion.environment.get_reward)], 1)
@@ -195,7 +229,7 @@ def _with_tool_run(result: Result, completion: Completion) -> Result:
     return result if run is None else dataclasses.replace(result, metrics={**result.metrics, **run.metrics}, end=result.end or run.end)
 
 
-def _name(function: Any) -> str:
+def name_of(function: Any) -> str:
     """A name that MLflow accepts for a metric, which `<lambda>` is not."""
     while isinstance(function, functools.partial):
         function = function.func

@@ -13,7 +13,7 @@ from concurrent.futures import CancelledError
 from typing import Any, Union
 
 from . import _images
-from ._agent import _TOOLS_WITH_METRICS_MAX, Episode, Tool, Unavailable, _call_arguments, _ToolLoop, _tools_by_name
+from ._agent import _TOOLS_WITH_METRICS_MAX, Episode, Message, Tool, Unavailable, _call_arguments, _ToolLoop, _tools_by_name
 from ._calls import Calls
 from ._completions import BadPrompt, Completion, Conversation
 from ._errors import EpisodeError, Notices, notify
@@ -45,7 +45,9 @@ class _Pool:
 
 
 class ToolUse:
-    def __init__(self, tools: Tools, factory: EnvironmentFactory | None, iterations_max: int | None, timeout: float | None) -> None:
+    def __init__(
+        self, tools: Tools, factory: EnvironmentFactory | None, iterations_max: int | None, timeout: float | None, concurrency: int
+    ) -> None:
         if iterations_max is not None and (not isinstance(iterations_max, int) or iterations_max < 0):
             raise ValueError(f"max_tool_calling_iterations: expected an integer of at least 0, or None, got {iterations_max!r}")
         if timeout is not None and not (isinstance(timeout, (int, float)) and 0 < timeout <= threading.TIMEOUT_MAX):
@@ -53,6 +55,7 @@ class ToolUse:
         self.iterations_max = iterations_max
         self.timeout = timeout
         self.notices = Notices()
+        self._calling = threading.Semaphore(concurrency)
         self._functions = _tools_by_name(tools)
         self._has_named_pools = isinstance(factory, Mapping)
         factories = factory if isinstance(factory, Mapping) else {} if factory is None else {"": factory}
@@ -74,7 +77,7 @@ class ToolUse:
         if not isinstance(prompt, list) or not prompt:
             raise EpisodeError(f"with tools, expected a column `prompt` with a list of messages, got {prompt!r:.80}")
         if not self._pools:
-            return self._converse(node, episode, prompt, _ScriptLoop(self, calls, self._functions), None)
+            return self._converse(node, calls, episode, prompt, _ScriptLoop(self, calls, self._functions), None)
         row = _images.decoded(copy.deepcopy(episode.task))
         name = row.pop("environment", None) if self._has_named_pools else ""
         if name not in self._pools:
@@ -93,7 +96,7 @@ class ToolUse:
                 pool.idle.put(environment)
 
         try:
-            completion = self._converse(node, episode, _with_observation(prompt, observation), loop, environment)
+            completion = self._converse(node, calls, episode, _with_observation(prompt, observation), loop, environment)
         except (BadPrompt, Refused):
             # The environment is not to blame for these. After any other failure its connection may be broken.
             reuse()
@@ -101,9 +104,19 @@ class ToolUse:
         after_scoring.callback(reuse)
         return completion
 
-    def _converse(self, node: Node, episode: Episode, prompt: list[Any], loop: _ToolLoop, environment: Any) -> Completion:
+    def _converse(self, node: Node, calls: Calls, episode: Episode, prompt: list[Any], loop: _ToolLoop, environment: Any) -> Completion:
         conversation = Conversation(node, episode, self.notices, prompt, tools=loop.schemas)
-        run = loop.run(conversation.chat)
+
+        # More completions may be sampled at once than the user's tools expect calls.
+        def chat(added: list[dict[str, Any]]) -> Message:
+            calling.close()
+            answer = conversation.chat(added)
+            if answer.get("tool_calls") and not self.has_environments:
+                calling.enter_context(calls.slot(self._calling))
+            return answer
+
+        with contextlib.ExitStack() as calling:
+            run = loop.run(chat)
         return Completion([_as_in_trl(message) for message in run.messages], conversation.ids, conversation.prompt, run, environment)
 
 

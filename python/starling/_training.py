@@ -8,32 +8,41 @@ import json
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
-from ._agent import Environment, _environment_agent
-from ._errors import EpisodeError, Error, notify
-from ._failures import FailurePolicy
+from ._agent import Environment
+from ._errors import EpisodeError, Error, notify, warn
 from ._formulas import with_formulas
+from ._hardware import describe, install_engines, tell_fit
 from ._job import Job, how_to_go_on, listed_jobs
 from ._job_file import JobFiles, TaskSet, model_table, teacher_table
+from ._loop import ARGUMENTS, TOOLS_NEED_REWARD, Loop
 from ._metrics import Evaluation, Step
 from ._node import Node
-from ._rewards import RewardFunction, Rewards
-from ._solver import Agent, AgentSolver, Solver
-from ._tool_use import EMPTY_PROMPT, EnvironmentFactory, Tools, ToolUse
+from ._rewards import RewardFunction
+from ._solver import Agent
+from ._tool_use import EMPTY_PROMPT, EnvironmentFactory, Tools
 from .settings import Formula, JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
 
 __all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
-__all__ += ["attach", "copy_model", "drop_model", "preview", "train"]
+__all__ += ["attach", "copy_model", "drop_model", "install_engines", "preview", "train"]
 
 # A node that has just started needs a moment to hear of the mesh's jobs.
 _JOB_KNOWN_WITHIN_S = 10
-_TOOLS_NEED_REWARD = "with tools, expected `reward`, or an `environment_factory` whose class has `get_reward`, got neither"
-# The arguments of `train` and `attach` that say how this process runs episodes. They are not a part of the job.
 TOOL_ARGUMENTS = ("tools", "environment_factory", "max_tool_calling_iterations", "tool_timeout")
-SOLVER_ARGUMENTS = ("reward", "reward_weights", "agent", "environment", "concurrency", "episode_timeout", "max_error_rate", *TOOL_ARGUMENTS)
+# The arguments of `train` and `attach` that say how this process runs episodes.
+SOLVER_ARGUMENTS = ARGUMENTS
+
+
+class _Remembered:
+    def __repr__(self) -> str:
+        return "REMEMBERED"
+
+
+# The default of `attach` for a value that the job has from `train`. `None` would be a deliberate change.
+REMEMBERED: Any = _Remembered()
 
 
 def train(
@@ -52,9 +61,13 @@ def train(
     environment_factory: EnvironmentFactory | None = None,
     max_tool_calling_iterations: int | None = None,
     tool_timeout: float | None = None,
+    chat_template_kwargs: Mapping[str, Any] | None = None,
+    generation_kwargs: Mapping[str, Any] | None = None,
+    min_p: float | None = None,
+    repetition_penalty: float | None = None,
     loss: Formula | None = None,
     advantage: Formula | None = None,
-    concurrency: int = 32,
+    concurrency: int | None = None,
     episode_timeout: float | None = None,
     max_error_rate: float = 0,
     data: str | os.PathLike[str] | None = None,
@@ -81,11 +94,15 @@ def train(
             give the prompt in place of `tasks`, and its `get_reward` may take the place of `reward`.
         max_tool_calling_iterations: The most turns of an episode whose tool calls are run.
         tool_timeout: The seconds after which a tool call is abandoned. With it, ordinary functions run on concurrent threads.
+        chat_template_kwargs: Variables of the chat template, such as `{"enable_thinking": False}`, for all prompts and transcripts.
+        generation_kwargs: Further fields of each request, such as `stop`, `reasoning_effort` or `response_format`.
+        min_p: The least probability of a sampled token, as a share of that of the likeliest one.
+        repetition_penalty: Above 1, tokens that the prompt or the completion already has become less likely.
         loss: A function that computes the loss of each token from arguments such as `logp`, `old_logp` and `advantage`.
             It is called once, to record a formula. The formula's lines as a dict work too.
         advantage: The same for the advantage of each episode of a group, from `reward`, `length`, `truncated` and `metric`.
-        concurrency: The most episodes of an agent, or completions, that run at once. An `environment_factory` makes at most so
-            many objects, or those of one group if that is larger.
+        concurrency: The most completions, and the most calls of your functions, that run at once. By default a whole step is
+            sampled at once, and 32 agents, environments or calls run at once.
         episode_timeout: The seconds after which an episode is abandoned and retried, not counting its waits for the model.
             With it, ordinary reward functions and tools do not run on the main thread.
         max_error_rate: The share of recent episodes, such as 0.05, that may fail and be retried before `EpisodeError` is raised.
@@ -93,37 +110,68 @@ def train(
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: The job's other settings, such as `group_size=4` or `trainer={"lora": {"rank": 16}}`.
     """
-    policy = FailurePolicy(episode_timeout, max_error_rate)
-    agent = _agent_of(agent, environment, reward)
-    tool_use = _tool_use(tools, environment_factory, max_tool_calling_iterations, tool_timeout, agent)
+    loop = Loop(**_loop_arguments(locals()))
+    if "script" in keys:
+        raise TypeError("script: expected none, as `train` writes this key of the job from its other arguments")
+    tool_use = loop.tool_use()
     if tasks is None and callable(environment_factory):
         tasks = [{"prompt": EMPTY_PROMPT}]
-    has_reward = agent is not None or reward not in (None, [], ()) or bool(tool_use and tool_use.rewarding_classes())
+    has_reward = loop.has_agent or reward not in (None, [], ()) or bool(tool_use and tool_use.rewarding_classes())
     if tool_use and tasks is None:
         raise TypeError("with `tools` or several environments, expected `tasks`, got none")
     if tool_use and not has_reward and teacher is None:
-        raise TypeError(_TOOLS_NEED_REWARD)
+        raise TypeError(TOOLS_NEED_REWARD)
     if tasks is None and (transcripts is None or has_reward):
         raise TypeError("expected `tasks`, or `transcripts` without a reward, an agent or an environment")
     if tasks is not None and not has_reward and teacher is None:
         raise TypeError("expected `reward`, `agent`, `environment` or `teacher`, got none of them")
-    solver = None if tasks is None else _solver(reward if has_reward else [], reward_weights, agent, concurrency, tool_use, policy)
+    if tasks is not None and not has_reward:
+        loop = dataclasses.replace(loop, reward=[])
+    solver = None if tasks is None else loop.solver(tool_use)
     table = model_table(model)
     settings = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
     settings.update(loss=loss, advantage=advantage)
-    needs_prompt = agent is None and environment_factory is None
-    with _job_files(table, tasks, heldout, transcripts, settings, needs_prompt) as files:
+    needs_prompt = not loop.has_agent and environment_factory is None
+    checked: dict[str, Any] = {}
+
+    def tell_check(check: dict[str, Any]) -> None:
+        checked.update(check)
+        tell_fit(check["fit"], {"model": model, "trainer": keys.get("trainer"), "node_options": node_options})
+        for warning in check.get("warnings", ()):
+            notify(warning)
+
+    with _job_files(table, tasks, heldout, transcripts, settings, loop, needs_prompt) as files:
         node = Node(data, node_options)
-        # The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C.
-        for job in listed_jobs(node):
-            if job["model"] == table.get("name") and job["end"] is None:
-                raise Error(f"model: job {job['name']} on {job['model']} is not over. {how_to_go_on(node, job['job'])}")
-        report = _run_on_job(node, ["submit"], files, needs_prompt)
+        _make_way(node, table.get("name"))
+        describe(node)
+        report = _run_on_job(node, ["submit", "--show-check"], files, loop, needs_prompt, tell_check)
+    told = [*checked.get("warnings", ())]
+    if checked["fit"]["verdict"] == "too_large" and not checked["fit"]["other_servers"]:
+        told.append(report.get("capacity_warning"))
     for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
-        notify(remark)
+        if remark not in told:
+            notify(remark)
     if "path" in table and not report["created"]:
         notify(f"the mesh already has {report['model']}, so the job continues from its weights there")
-    return Job(node, report["job"], solver, policy)
+    return Job(node, report["job"], solver, loop.policy())
+
+
+def _loop_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    return {name: arguments[name] for name in ARGUMENTS if arguments.get(name, REMEMBERED) is not REMEMBERED}
+
+
+def _make_way(node: Node, model: str | None) -> None:
+    """The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C."""
+    unfinished = [job for job in listed_jobs(node) if job["model"] == model and job["end"] is None]
+    warm_starts = {job.get("warm_start") for job in unfinished}
+    # A job from a job file may be meant to wait for a larger server.
+    if kept := [job for job in unfinished if not (job.get("shortage") and job.get("script"))]:
+        job = next((job for job in unfinished if job.get("warm_start") == kept[0]["job"]), kept[0])
+        raise Error(f"model: job {job['name']} on {model} is not over. {how_to_go_on(node, job)}")
+    for job in unfinished:
+        if job["job"] not in warm_starts:
+            node.command("job", "stop", job["job"])
+            notify(f"this job replaces job {job['job'][:8]}, which no server could start")
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -153,20 +201,21 @@ def preview(
     It takes the arguments of `train`, submits nothing and loads no weights.
     """
     factory = keys.get("environment_factory")
-    tool_use = _tool_use(keys.get("tools"), factory, keys.get("max_tool_calling_iterations"), keys.get("tool_timeout"), keys.get("agent"))
+    loop = Loop(**_loop_arguments(keys))
+    tool_use = loop.tool_use()
     if tasks is None and callable(factory):
         tasks = [{"prompt": EMPTY_PROMPT}]
     if tasks is None and transcripts is None:
         raise TypeError("expected `tasks` or `transcripts`, got neither")
     of_file = {key: value for key, value in keys.items() if key not in ("teacher", *SOLVER_ARGUMENTS)}
     needs_prompt = bool(keys.get("reward")) and factory is None
-    with _job_files(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, needs_prompt) as files:
+    with _job_files(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, loop, needs_prompt) as files:
         command = ["preview", f"--rows={rows}"]
         if tool_use:
             schemas = files.job.with_name("tool-schemas.json")
             schemas.write_text(json.dumps(tool_use.schemas))
             command.append(f"--tools={schemas}")
-        shown = _run_on_job(Node(data, node_options), command, files, needs_prompt)
+        shown = _run_on_job(Node(data, node_options), command, files, loop, needs_prompt)
     remark = "" if factory is None else "\n\nThese prompts have the tools of all environments, and lack the text that `reset` returns."
     return Preview(shown["sets"], shown["text"] + remark)
 
@@ -175,28 +224,31 @@ def attach(
     job: str | Job,
     *,
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
-    reward_weights: Sequence[float] | None = None,
+    reward_weights: Sequence[float] | None = REMEMBERED,
     agent: Agent | None = None,
     environment: Callable[[], Environment] | None = None,
     tools: Tools | None = None,
     environment_factory: EnvironmentFactory | None = None,
-    max_tool_calling_iterations: int | None = None,
-    tool_timeout: float | None = None,
-    concurrency: int = 32,
-    episode_timeout: float | None = None,
-    max_error_rate: float = 0,
+    max_tool_calling_iterations: int | None = REMEMBERED,
+    tool_timeout: float | None = REMEMBERED,
+    chat_template_kwargs: Mapping[str, Any] | None = REMEMBERED,
+    generation_kwargs: Mapping[str, Any] | None = REMEMBERED,
+    min_p: float | None = REMEMBERED,
+    repetition_penalty: float | None = REMEMBERED,
+    concurrency: int | None = REMEMBERED,
+    episode_timeout: float | None = REMEMBERED,
+    max_error_rate: float = REMEMBERED,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
 ) -> Job:
     """Returns the newest job with this name, id or id prefix. The other arguments mean what they mean in `train`.
 
-    Without `reward`, `agent` or `environment`, iterating only watches the episodes of other clients. `reward=[]` samples completions
-    for a job that learns from its teacher only.
+    The job remembers the plain values that `train` got, but you must pass its functions again; a warning names any that is missing.
+    Without functions, iterating only watches the episodes of other clients. `reward=[]` samples completions for a job that
+    learns from its teacher only.
     """
-    policy = FailurePolicy(episode_timeout, max_error_rate)
-    agent = _agent_of(agent, environment, reward)
-    tool_use = _tool_use(tools, environment_factory, max_tool_calling_iterations, tool_timeout, agent)
-    solver = _solver(reward, reward_weights, agent, concurrency, tool_use, policy)
+    given = _loop_arguments(locals())
+    loop = Loop(**given)
     if isinstance(job, Job):
         data, job = data or job._node.data, job.id
     node = Node(data, node_options)
@@ -206,7 +258,9 @@ def attach(
         named = [entry for entry in jobs if entry["name"] == job]
         found = named[-1:] or [entry for entry in jobs if entry["job"].startswith(job)]
         if len(found) == 1:
-            return Job(node, found[0]["job"], solver, policy)
+            if script := found[0].get("script"):
+                loop = loop.resuming(script, set(given))
+            return Job(node, found[0]["job"], loop.solver(loop.tool_use()), loop.policy())
         if found or time.monotonic() > deadline:
             known = ", ".join(f"{entry['name']} ({entry['job'][:8]})" for entry in jobs[-10:]) or "none"
             raise Error(f"job: expected the name or id of one job on {node.data}, got {job!r}; the newest jobs are: {known}")
@@ -224,49 +278,6 @@ def drop_model(name: str, *, data: str | os.PathLike[str] | None = None, node_op
     Node(data, node_options).command("model", "drop", "--", name)
 
 
-def _agent_of(agent: Agent | None, environment: Callable[[], Environment] | None, reward: object) -> Agent | None:
-    if environment is None:
-        return agent
-    if agent is not None or reward is not None:
-        raise TypeError(f"expected either `environment` or `{'reward' if agent is None else 'agent'}`, got both")
-    return _environment_agent(environment)
-
-
-def _tool_use(
-    tools: Tools | None, factory: EnvironmentFactory | None, iterations_max: int | None, timeout: float | None, agent: Agent | None
-) -> ToolUse | None:
-    if not tools and factory is None:
-        if iterations_max is not None or timeout is not None:
-            raise TypeError("with `max_tool_calling_iterations` or `tool_timeout`, expected `tools` or `environment_factory`, got neither")
-        return None
-    if agent is not None:
-        raise TypeError("expected `tools` and `environment_factory` without `agent` or `environment`; an agent calls `episode.use_tools`")
-    return ToolUse(tools or [], factory, iterations_max, timeout)
-
-
-def _solver(
-    reward: RewardFunction | Sequence[RewardFunction] | None,
-    weights: Sequence[float] | None,
-    agent: Agent | None,
-    concurrency: int,
-    tool_use: ToolUse | None,
-    policy: FailurePolicy,
-) -> Solver | None:
-    if concurrency < 1:
-        raise ValueError(f"concurrency: expected at least 1, got {concurrency}")
-    if tool_use and reward is None:
-        if not tool_use.rewarding_classes():
-            raise TypeError(_TOOLS_NEED_REWARD)
-        reward = []
-    if agent is None:
-        return None if reward is None else Rewards(reward, weights, concurrency, tool_use, policy.error_rate_max > 0)
-    if reward is not None or weights is not None:
-        raise TypeError("expected either `agent` or `reward` with its weights, got both")
-    if not callable(agent):
-        raise TypeError(f"agent: expected a function that takes an episode, got {agent!r:.80}")
-    return AgentSolver(agent, concurrency)
-
-
 @contextlib.contextmanager
 def _job_files(
     model: dict[str, Any],
@@ -274,12 +285,13 @@ def _job_files(
     heldout: Source | None,
     transcripts: Source | TranscriptsSettings | None,
     settings: dict[str, Any],
+    loop: Loop,
     needs_prompt: bool,
 ) -> Iterator[JobFiles]:
     """Writes the job and its rows to temporary files."""
     with tempfile.TemporaryDirectory(prefix="starling-") as folder:
         files = JobFiles(Path(folder))
-        job = {"name": model.get("name"), "model": model, **with_formulas(settings)}
+        job = {"name": model.get("name"), "model": model, **with_formulas(settings), "script": loop.table()}
         if transcripts is not None:
             job["transcripts"] = files.transcripts_table(transcripts, heldout if tasks is None else None)
         if tasks is not None:
@@ -288,6 +300,10 @@ def _job_files(
         yield files
 
 
-def _run_on_job(node: Node, subcommand: list[str], files: JobFiles, needs_prompt: bool) -> Any:
+def _run_on_job(
+    node: Node, subcommand: list[str], files: JobFiles, loop: Loop, needs_prompt: bool, on_check: Callable[[Any], None] | None = None
+) -> Any:
+    if loop.chat_template_kwargs and "engine" not in node.insist("/starling/v1/status"):
+        warn("this node runs a release before 0.6.0, so previews, transcripts and `attach` do without `chat_template_kwargs`")
     checks = ["--check-prompts"] if needs_prompt else []
-    return node.command("job", *subcommand, str(files.job), *checks, explain=files.explain)
+    return node.command("job", *subcommand, str(files.job), *checks, explain=files.explain, on_check=on_check)

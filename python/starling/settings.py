@@ -446,7 +446,11 @@ class _EpisodeArguments(TypedDict, total=False):
     environment_factory: Union[Callable[[], Any], Mapping[str, Callable[[], Any]], None]
     max_tool_calling_iterations: Optional[int]
     tool_timeout: Optional[float]
-    concurrency: int
+    chat_template_kwargs: Optional[Mapping[str, Any]]
+    generation_kwargs: Optional[Mapping[str, Any]]
+    min_p: Optional[float]
+    repetition_penalty: Optional[float]
+    concurrency: Optional[int]
     episode_timeout: Optional[float]
     max_error_rate: float
     loss: Optional[Formula]

@@ -1,6 +1,11 @@
-"""A notebook trains with TRL's own reward functions, and W&B and MLflow receive its curve. See scripts/acceptance.sh."""
+"""Notebooks in a real kernel: the example, a long job, and one whose curve W&B and MLflow receive. See scripts/acceptance.sh.
+
+notebook.py FOLDER [NAME...] saves them in that folder.
+"""
 
 import os
+import pathlib
+import sys
 import tempfile
 
 import nbclient
@@ -47,10 +52,42 @@ print("W&B and MLflow have the curve")
 """,
 ]
 
-with tempfile.TemporaryDirectory() as folder:
-    os.environ.update(HOME=folder, WANDB_MODE="offline", WANDB_ERROR_REPORTING="false", DO_NOT_TRACK="true")
-    os.environ.update(MLFLOW_TRACKING_URI=f"file://{folder}/mlruns", MLFLOW_ALLOW_FILE_STORE="true", MLFLOW_DISABLE_TELEMETRY="true")
-    notebook = nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in CELLS])
-    nbclient.execute(notebook, cwd=folder, timeout=300, kernel_name="python3")
-    for cell in notebook.cells:
-        print("".join(output.get("text", "") for output in cell.outputs), end="")
+LONG_JOB = """
+import starling
+rows = [{"prompt": [{"role": "user", "content": f"{a}+{b}"}], "answer": str(a + b)} for a in range(21, 60) for b in (17, 28, 39)]
+
+def correct(completions, answer, **kwargs):
+    return [float(c[0]["content"] == a) for c, a in zip(completions, answer)]
+
+starling.train(
+    model="starling-byte", tasks=rows[20:], heldout=rows[:20], reward=correct, steps=1000, groups_per_step=1, group_size=4,
+    sampling={"max_tokens": 4}, trainer={"lora": {"rank": 2}}, evaluate={"at_start": True, "every": 100, "samples": 20},
+    node_options=["--threads", "1", "--no-port-mapping"],
+).wait()
+"""
+
+
+def of_cells(cells):
+    return nbformat.v4.new_notebook(cells=[nbformat.v4.new_code_cell(cell) for cell in cells])
+
+
+# Each with the last step that its one live output must show.
+NOTEBOOKS = {
+    "trackers": (of_cells(CELLS), 5),
+    "example": (nbformat.read(pathlib.Path(__file__).parents[2] / "examples/python/first_gpu.ipynb", 4), 4),
+    "long": (of_cells([LONG_JOB]), 1000),
+}
+
+for name in sys.argv[2:] or NOTEBOOKS:
+    notebook, steps = NOTEBOOKS[name]
+    with tempfile.TemporaryDirectory() as folder:
+        os.environ.update(HOME=folder, WANDB_MODE="offline", WANDB_ERROR_REPORTING="false", DO_NOT_TRACK="true")
+        os.environ.update(MLFLOW_TRACKING_URI=f"file://{folder}/mlruns", MLFLOW_ALLOW_FILE_STORE="true", MLFLOW_DISABLE_TELEMETRY="true")
+        nbclient.execute(notebook, cwd=folder, timeout=3600, kernel_name="python3")
+    saved = pathlib.Path(sys.argv[1], f"{name}.ipynb")
+    nbformat.write(notebook, saved)
+    outputs = [output for cell in notebook.cells for output in cell.get("outputs", ())]
+    print("".join(output.get("text", "") for output in outputs), f"{saved} has {saved.stat().st_size} bytes", sep="")
+    (panel,) = [page for output in outputs if "<progress" in (page := output.get("data", {}).get("text/html", ""))]
+    assert all(part in panel for part in (f"step {steps}/{steps}", "training reward", "held-out reward", "recent completion")), panel
+    assert saved.stat().st_size < 1_000_000

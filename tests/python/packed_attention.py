@@ -10,7 +10,7 @@ import torch
 
 sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "node/external/src/torch/worker"))
 
-from prefix_tree import PrefixTree, attend  # noqa: E402
+from prefix_tree import PrefixTree, attend, attend_in_f32  # noqa: E402
 
 LAYER = types.SimpleNamespace(num_key_value_groups=2)
 
@@ -38,3 +38,11 @@ for case in [(150, [40, 200, 1], None), (150, [40, 200, 1], 16), (300, [130, 130
     assert PrefixTree.uses_flex, case
 both(150, [40, 200, 1], None, needs_gradient=True)
 assert not PrefixTree.uses_flex
+
+# What a GPU without bf16 computes: the same attention and gradients, with and without a mask.
+tree = PrefixTree(torch.device("cpu"), [*range(30), *range(20, 40)], [50] * 20 + [30] * 10 + [50] * 20)
+for mask in (None, tree.dense_mask(None, torch.bfloat16)):
+    states = [torch.randn(1, heads, 50, 32).bfloat16().requires_grad_() for heads in (4, 2, 2)]
+    outputs = [function(LAYER, *states, mask, scaling=0.3)[0] for function in (attend_in_f32, attend)]
+    found, expected = ([output, *torch.autograd.grad(output.square().sum(), states)] for output in outputs)
+    torch.testing.assert_close(found, expected, atol=0.15, rtol=0.03)

@@ -12,6 +12,7 @@ from journey import Case, command, starling
 # isort: split
 import datasets
 import trl
+from first_run import LOOPS, constant, previewed
 from scores import trained
 from scripted_tools import END, QUESTION, SCRIPTS, Counter, fetch, lengths, multiply, steered, write_model
 from transformers.utils import get_json_schema
@@ -86,6 +87,35 @@ class Tools(Case):
                 self.assertEqual((step.reward, step.metrics["metrics/tools/calls"]), (theirs["reward"], theirs["tools/call_frequency"]))
                 failures = step.metrics["metrics/tools/failures"] / step.metrics["metrics/tools/calls"]
                 self.assertEqual(failures, theirs["tools/failure_frequency"])
+
+    def test_prompts_without_reasoning_are_those_of_grpo_trainer_in_all_loops_evaluations_and_previews(self):
+        template = (pathlib.Path(trl.__file__).parent / "chat_templates/qwen3.jinja").read_text()
+        variables = {"chat_template_kwargs": {"enable_thinking": False}}
+        others = {f"with-{name}": (LOOPS[name], ["Yes!"]) for name in ("reward", "environment", "agent")}
+        for name, (keys, completions) in {**SCRIPTS, **others}.items():
+            with self.subTest(name):
+                model = write_model(self.out / name, completions, template)
+                own = keys if name in others else {**keys, "reward": constant}
+                sizes = {"num_generations": 2, "per_device_train_batch_size": 2, "max_completion_length": 2048}
+                config = trl.GRPOConfig(str(self.out / "trl"), use_cpu=True, bf16=False, report_to=[], **sizes, **variables)
+                trainer = ScriptedTrainer(str(model), constant, config, datasets.Dataset.from_list(ROWS), **({} if name in others else keys))
+                trainer.prompts = set()
+                trainer.model.train()
+                batch = trainer._generate_and_score_completions(copy.deepcopy(ROWS) + copy.deepcopy(ROWS))
+                prompt = batch["prompt_ids"][0].tolist()
+                self.assertTrue(trainer.processing_class.decode(prompt).endswith("<think>\n\n</think>\n\n"))
+
+                with steered():
+                    evaluate = {"at_end": True, "samples": 2}
+                    job = self.train(model=model, tasks=ROWS, heldout=ROWS, evaluate=evaluate, groups_per_step=1, **own, **variables).wait()
+                rollouts = command("rollout", "list", job.id)["rollouts"]
+                self.assertEqual((len(rollouts), len(job.evaluations)), (4, 1))
+                for rollout in rollouts:
+                    (timeline,) = command("rollout", "show", rollout["id"])["rollout"]["timelines"]
+                    self.assertEqual(timeline["tokens"], prompt + batch["completion_ids"][0].tolist())
+                # A preview lacks the text that `reset` returns.
+                if "environment_factory" not in keys:
+                    self.assertEqual(previewed(model=model, tasks=ROWS, **own, **variables)[1], prompt)
 
     def test_datasets_reads_an_export_whose_first_rows_have_no_calls(self):
         keys, completions = SCRIPTS["environment"]

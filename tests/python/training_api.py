@@ -212,7 +212,7 @@ starling.attach({job.id!r}, reward=print, **{NODE}).wait()
                 for key, hint in hints.items():
                     compare(hint, lambda value, key=key: keys_with({key: value}))
 
-        compare(settings.JobSettings, dict, ["model", "steps", "tasks", "transcripts", "teacher"])
+        compare(settings.JobSettings, dict, ["model", "steps", "tasks", "transcripts", "teacher", "script"])
         compare(settings.ModelSettings, lambda table: {"model": {"name": "starling-byte", **table}, "name": "a"})
         compare(settings.RoleSettings, lambda table: {"roles": {"user": table}})
         compare(settings.JudgeSettings, lambda table: {"judges": [table]})

@@ -37,6 +37,11 @@ async fn a_python_script_trains_attaches_and_exports() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn a_first_script_hears_of_its_hardware_and_its_job_remembers_its_requests() -> anyhow::Result<()> {
+    unittest("first_run.py", &[]).await
+}
+
+#[tokio::test]
 async fn environments_train_and_every_episode_has_its_end() -> anyhow::Result<()> {
     unittest("episodes.py", &[]).await
 }

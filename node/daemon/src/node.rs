@@ -11,6 +11,7 @@ use crate::serving::model_loading::Arrivals;
 use crate::waits::Waits;
 use parking_lot::Mutex;
 use starling_agents::Runner;
+use starling_api::types::fit::EngineSummary;
 use starling_api::types::status::{JobProgress, Loading};
 use starling_core::NodeCore;
 use starling_gateway::Gateway;
@@ -52,11 +53,12 @@ pub struct Node {
     /// The jobs that train, as of the last look.
     pub progress: Arc<Mutex<Vec<JobProgress>>>,
     pub notifier: Arc<Notifier>,
+    pub(crate) engine: Arc<EngineSummary>,
 }
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier, job_progress
+    progress, notifier, job_progress, engine
 );
 
 impl std::fmt::Debug for Node {

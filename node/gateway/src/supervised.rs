@@ -1,10 +1,12 @@
 //! Transcripts as the tokens that an episode would have if the model had sampled their answers.
 
+mod defaults;
 mod messages;
 mod note;
 mod row;
 mod turns;
 
+pub use defaults::RequestDefaults;
 pub use note::{Difference, Note};
 pub use row::Row;
 
@@ -62,6 +64,18 @@ pub struct TokenizedRow {
 /// # Errors
 /// [`TranscriptError`]
 pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, TranscriptError> {
+    tokenize_with(format, line, &RequestDefaults::default())
+}
+
+/// As [`tokenize`], in a job whose requests have `defaults`.
+///
+/// # Errors
+/// [`TranscriptError`]
+pub fn tokenize_with(
+    format: &ChatFormat,
+    line: &str,
+    defaults: &RequestDefaults,
+) -> Result<TokenizedRow, TranscriptError> {
     let Row { content, mut notes, unused_columns } = Row::read(line)?;
     if let Some(name) = format.image_token().and_then(|_| row::image_column(line)) {
         return Err(TranscriptError::Refused(format!("column `{name}`: {NOT_IN_TRANSCRIPTS}")));
@@ -73,9 +87,12 @@ pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, Transcr
             Vec::new()
         }
         Content::Chat { body, answers } => {
+            let body = defaults.apply(body);
             let chat = parsed(&body, Some(NOT_IN_TRANSCRIPTS))?;
             let (sequences, of_turns) = turns::tokenize(format, &chat, &answers)?;
-            notes.extend(of_turns.into_iter().chain(beyond_template(format, &chat)));
+            notes.extend(
+                of_turns.into_iter().chain(unread(format, &chat, defaults)).chain(tools_as_text(format, &chat)),
+            );
             sequences
         }
     };
@@ -86,19 +103,31 @@ pub fn tokenize(format: &ChatFormat, line: &str) -> Result<TokenizedRow, Transcr
 ///
 /// # Errors
 /// [`TranscriptError`]
-pub fn tokenize_prompt(format: &ChatFormat, line: &str, tools: &[Value]) -> Result<TokenizedRow, TranscriptError> {
+pub fn tokenize_prompt(
+    format: &ChatFormat,
+    line: &str,
+    tools: &[Value],
+    defaults: &RequestDefaults,
+) -> Result<TokenizedRow, TranscriptError> {
     let Row { content, mut notes, unused_columns } = Row::read_prompt(line, format.image_token().is_some(), tools)?;
     let tokens = match content {
         Content::Text { prompt, .. } => encode_text(format, &prompt)?,
         Content::Chat { body, .. } => {
+            let body = defaults.apply(body);
             let chat = parsed(&body, format.image_token().is_none().then_some(NO_IMAGES))?;
-            let conversation = chat.clone().conversation(format);
-            let prompt = format.render_full(&conversation.messages, &conversation.context, true)?;
+            let prompt = rendered(format, &chat)?;
             notes.extend(turns::not_rendered(&chat.messages, &prompt));
+            notes.extend(unread(format, &chat, defaults));
             format.encode(&prompt)?
         }
     };
     Ok(TokenizedRow { sequences: vec![TokenSequence { tokens, trained: Vec::new() }], notes, unused_columns })
+}
+
+/// The prompt of a conversation's first completion.
+fn rendered(format: &ChatFormat, chat: &Chat<'_>) -> Result<String, FormatError> {
+    let conversation = chat.clone().conversation(format);
+    Ok(conversation.prompt(format.render_full(&conversation.messages, &conversation.context, true)?))
 }
 
 fn parsed<'a>(body: &'a str, why_no_images: Option<&str>) -> Result<Chat<'a>, TranscriptError> {
@@ -133,18 +162,19 @@ fn of_texts(
     Ok(TokenSequence { trained: vec![(start, tokens.len())], tokens })
 }
 
-/// What the conversation has and the template does not read.
-fn beyond_template(format: &ChatFormat, chat: &Chat<'_>) -> Vec<Note> {
+/// The row's own variables that the template does not read. Those of the job are reported once, and not for each row.
+fn unread(format: &ChatFormat, chat: &Chat<'_>, defaults: &RequestDefaults) -> Vec<Note> {
+    let own = chat.variables.keys().filter(|name| !defaults.variables.contains_key(*name));
+    let unread = own.filter(|name| !format.reads(name) && !THINKING_FLAGS.contains(&name.as_str()));
+    unread.cloned().map(Note::UnusedVariable).collect()
+}
+
+fn tools_as_text(format: &ChatFormat, chat: &Chat<'_>) -> Option<Note> {
     let support = format.tool_support(!chat.tools.is_empty());
     let as_text = (!chat.tools.is_empty() && !support.definitions)
         || chat
             .messages
             .iter()
             .any(|m| m.calls.len() > support.calls_max || (m.role == Role::Tool && !support.results));
-    let unread = chat.variables.keys().filter(|name| !format.reads(name) && !THINKING_FLAGS.contains(&name.as_str()));
-    unread
-        .cloned()
-        .map(Note::UnusedVariable)
-        .chain(as_text.then_some(Note::UnlikeTrl(Difference::ToolsAsText)))
-        .collect()
+    as_text.then_some(Note::UnlikeTrl(Difference::ToolsAsText))
 }

@@ -26,6 +26,7 @@ use starling_protocol::judge::{JudgeModel, JudgeSpec, JudgedBy};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::mix::TaskWeight;
 use starling_protocol::role::RoleSpec;
+use starling_protocol::script::ScriptSettings;
 use starling_protocol::text_file::lookalike;
 use starling_protocol::timeline::HistoryRule;
 use starling_protocol::{ModelName, NodeId};
@@ -113,6 +114,8 @@ pub struct JobFile {
     /// Judges that score episodes besides the agent.
     #[serde(default)]
     pub judges: Vec<JudgeTable>,
+    /// How a Python script runs the episodes.
+    pub script: Option<ScriptSettings>,
 }
 
 /// `teacher = "…"`, or `[teacher]`.
@@ -579,6 +582,7 @@ impl JobFile {
             straggler_timeout_s: None,
             draw_by_difficulty: false,
             episode: Default::default(),
+            script: None,
             optimizer_state_every: None,
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),

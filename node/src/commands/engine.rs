@@ -7,26 +7,37 @@ use starling_api::terminal::{Passing, Terminal};
 use starling_api::units::harmless;
 use starling_api::{BadInput, print};
 use starling_external::{
-    Capacity, Devices, Driver, EngineChoice, Environment, Gpu, Installer, Placement, Progress, Python, Survey,
-    Versions, check_private, is_installed, pinned_gpus, run_remote_rank,
+    Capacity, Devices, Driver, EngineChoice, Environment, Gpu, Installer, Placement, Progress, Python, SetupError,
+    Survey, Versions, check_private, is_installed, pinned_gpus, run_remote_rank,
 };
 use starling_llama::{BUILD, Runtime, Source};
 use starling_protocol::job::WeightDtype;
 use std::net::{SocketAddr, ToSocketAddrs};
 use std::path::Path;
 
+/// The options of `engine install` that only vLLM has.
+#[derive(Clone, Copy, Debug)]
+pub struct VllmOptions<'a> {
+    pub python: Option<&'a Path>,
+    pub force: bool,
+    pub require_gpu: bool,
+}
+
 /// `engine install`. Blocks.
 ///
 /// # Errors
-/// When the installation or its self-test fails. A missing GPU is only reported.
+/// When the installation or its self-test fails, or the driver is too old. By default a missing GPU is only reported.
 pub fn install(
     data: &DataDir,
     engine: EngineChoice,
     from: Option<Source>,
-    python: Option<&Path>,
+    options: VllmOptions<'_>,
     json: bool,
 ) -> anyhow::Result<()> {
-    match (engine, from, python) {
+    match (engine, from, options.python) {
+        (EngineChoice::LlamaCpp, ..) if options.require_gpu => {
+            Err(BadInput::wrap(anyhow!("--require-gpu: not with llama.cpp, which also runs on the CPU")))
+        }
         (EngineChoice::LlamaCpp, _, None) => {
             eprintln!("Installing llama.cpp b{BUILD} into {}", data.engine().display());
             let sources = from.map_or(vec![Source::Github, Source::CondaForge], |source| vec![source]);
@@ -36,7 +47,7 @@ pub fn install(
             Err(BadInput::wrap(anyhow!("--python: not with llama.cpp, which needs no Python")))
         }
         (_, Some(_), _) => Err(BadInput::wrap(anyhow!("--from: only with llama.cpp, as vLLM comes from PyPI"))),
-        (_, None, _) => install_vllm(data, python, json),
+        (_, None, _) => install_vllm(data, options, json),
     }
 }
 
@@ -47,7 +58,8 @@ fn show_llama_cpp(library: &Path, json: bool) -> anyhow::Result<()> {
     print(json, &facts, || format!("{}: llama.cpp b{BUILD} computes on {device}", library.display()))
 }
 
-fn install_vllm(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Result<()> {
+fn install_vllm(data: &DataDir, options: VllmOptions<'_>, json: bool) -> anyhow::Result<()> {
+    let VllmOptions { python, force, require_gpu } = options;
     starling_machine::Capability::Vllm.check()?;
     let (engine_directory, driver) = (&data.engine(), &Driver::find());
     // The directory may be a link to another disk.
@@ -55,8 +67,11 @@ fn install_vllm(data: &DataDir, python: Option<&Path>, json: bool) -> anyhow::Re
     let disk_free_bytes =
         starling_machine::files::available_space(engine_directory).context("cannot read the free space")?;
     let installer = Installer { engine_directory, python, disk_free_bytes, driver };
-    if let Err(why) = pinned_gpus(driver) {
-        eprintln!("Installing although vLLM cannot run on this machine: {why}");
+    match pinned_gpus(driver) {
+        Ok(_) => {}
+        Err(why) if require_gpu => bail!("nothing is installed, because vLLM cannot run on this machine: {why}"),
+        Err(why @ SetupError::OldDriver { .. }) if !force => bail!("nothing is installed without --force: {why}"),
+        Err(why) => eprintln!("Installing although vLLM cannot run on this machine: {why}"),
     }
     let (terminal, mut passing) = (Terminal::of_stderr(), Passing::default());
     let installed = installer.install(|progress| match progress {

@@ -110,6 +110,7 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
         straggler_timeout_s: job.straggler_timeout_s.or((job.agent_hang > 0.0).then_some(1)),
         draw_by_difficulty: false,
         episode: Default::default(),
+        script: None,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),

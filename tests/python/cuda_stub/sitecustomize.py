@@ -178,6 +178,12 @@ def _(module):
 
     begun = {}
 
+    @around(torch.nn.functional, "scaled_dot_product_attention")
+    def _(attend, *args, **kwargs):
+        """Notes the kernel that PyTorch chooses for these very arguments."""
+        begun["attention"] = torch.nn.attention.SDPBackend(torch._fused_sdp_choice(*args, **kwargs)).name
+        return attend(*args, **kwargs)
+
     @around(module.Rank, "forward")
     def _(forward, rank, samples, checkpointing, **rest):
         torch.cuda.reset_peak_memory_stats()
@@ -187,14 +193,13 @@ def _(module):
     @around(module.Rank, "backward")
     def _(backward, *args, **kwargs):
         reply = backward(*args, **kwargs)
-        query = torch.empty(1, 8, 512, 128, dtype=torch.bfloat16, device="cuda")
         log(
             "trained",
             tokens=begun["tokens"],
             is_checkpointed=begun["checkpointed"],
             peak_bytes=torch.cuda.max_memory_allocated() - begun["held"],
             held_bytes=begun["held"],
-            attention=torch.nn.attention.SDPBackend(torch._fused_sdp_choice(query, query, query, is_causal=True)).name,
+            attention=begun.get("attention", "NONE"),
             **counts(begun["counts"]),
         )
         return reply

@@ -1,5 +1,6 @@
 //! Jobs and their training steps.
 
+use super::fit::{Fit, MemoryShortage};
 use crate::EMBEDDED_MODEL;
 use crate::points::Point;
 use schemars::JsonSchema;
@@ -7,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::job::JobSpec;
+use starling_protocol::script::ScriptSettings;
 use starling_protocol::status::JobStatus;
 use starling_protocol::step::StepSummary;
 use starling_protocol::words::count;
@@ -149,6 +151,15 @@ pub struct Job {
     /// Null if the job does not set it.
     #[serde(default)]
     pub straggler_timeout_s: Option<u32>,
+    /// The number of groups in a step, or of transcripts.
+    #[serde(default)]
+    pub groups_per_step: Option<u32>,
+    /// How the Python script that submitted the job runs its episodes; null once the job is over.
+    #[serde(default)]
+    pub script: Option<Box<ScriptSettings>>,
+    /// Set if the job has no step yet, and no present server has the memory to train it. It is left out with `progress_of`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub shortage: Option<Box<MemoryShortage>>,
 }
 
 impl Job {
@@ -170,6 +181,9 @@ impl Job {
             best: job.best,
             warm_start: job.settings.as_ref().and_then(|settings| settings.warm_start),
             straggler_timeout_s: job.settings.as_ref().and_then(|settings| settings.straggler_timeout_s),
+            groups_per_step: job.settings.as_ref().map(|settings| settings.groups_per_step),
+            script: job.settings.as_ref().and_then(|settings| settings.script.clone()),
+            shortage: None,
         }
     }
 }
@@ -308,9 +322,12 @@ pub struct WarmStart {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 pub struct JobChecked {
     pub model: ModelName,
-    /// Those of the submission's warnings that are about its teacher.
+    /// Those of the submission's warnings that are about its teacher and its requests.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// Whether this node has the memory to train the job.
+    #[serde(default)]
+    pub fit: Fit,
 }
 
 /// A chunk of a task set that the node has stored.
@@ -415,6 +432,9 @@ pub struct SubmitReport {
     /// Sentences for people about risks of this job: in its rows, in its models, or on this mesh's servers.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub warnings: Vec<String>,
+    /// The one among `warnings` that says that servers lack the memory to train the job.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub capacity_warning: Option<String>,
     /// Sentences for people about what is as intended, but may be unexpected.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,

@@ -1,5 +1,6 @@
 //! The status of a node.
 
+use super::fit::EngineSummary;
 use super::machine::MachineStatus;
 use super::models::ModelView;
 use super::nodes::{Connection, Reach};
@@ -25,6 +26,9 @@ pub struct Status {
     pub device: DeviceRecord,
     /// Why a GPU of this machine is not used.
     pub gpu_unused: Option<String>,
+    /// Null unless the node is a server.
+    #[serde(default)]
+    pub engine: Option<EngineSummary>,
     pub addresses: Vec<String>,
     pub reach: Reach,
     /// The connection to each peer.

@@ -17,19 +17,18 @@ impl Hosting {
         unfit.or_else(|| self.troubles.lock().trainer_pause(model))
     }
 
-    /// What this server's device lacks to train `model` with these settings.
-    #[must_use]
-    pub fn training_shortage(
+    /// Whether this server's device can train `model` with these settings.
+    ///
+    /// # Errors
+    /// [`ComputeError::Memory`] with what it lacks, or why its engine does not take the model.
+    pub fn check_training(
         &self,
         model: &ModelName,
         config: &[u8],
         weights_len_bytes: u64,
         trainer: &TrainerSpec,
-    ) -> Option<String> {
-        match self.compute.check_fit(self.size_of(model, config, weights_len_bytes), Some(trainer)) {
-            Err(ComputeError::Memory(shortage)) => Some(shortage.to_string()),
-            _ => None,
-        }
+    ) -> Result<(), ComputeError> {
+        self.compute.check_fit(self.size_of(model, config, weights_len_bytes), Some(trainer))
     }
 
     /// Lets another server lead for a while.

@@ -2,6 +2,7 @@
 
 use crate::error::AdminError;
 use crate::node::Node;
+use crate::submission::capacity;
 use futures::future::join_all;
 use starling_api::points::Point;
 use starling_api::step_notices::{alarm, warnings};
@@ -16,7 +17,15 @@ const ASKED_MAX: usize = 8;
 pub(super) async fn query(node: &Node, query: JobsQuery) -> JobList {
     match query.progress_of {
         Some(model) => node.job_progress.of(&node.core, &model).await,
-        None => list(node).await,
+        None => {
+            let mut all = list(node).await;
+            for entry in &mut all.jobs {
+                if let JobEntry::Known(job) = entry {
+                    job.shortage = capacity::shortage_of_job(&node.core, job).await.map(Box::new);
+                }
+            }
+            all
+        }
     }
 }
 

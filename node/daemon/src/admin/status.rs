@@ -9,7 +9,7 @@ use starling_api::types::models::ModelView;
 use starling_api::types::nodes::{NodeEntry, NodeList};
 use starling_api::types::status::{AgentsStatus, Heap, ProcessStatus, Status, UnreachablePeer};
 use starling_machine::allocator;
-use starling_protocol::record::NodeRecord;
+use starling_protocol::record::{NodeRecord, Role};
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::words::{Quotes, count};
 
@@ -47,6 +47,13 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     let unreachable = node.mesh.reachability().into_iter().filter(|report| !connected.contains(&report.peer));
     let unreachable =
         unreachable.map(|r| UnreachablePeer { peer: r.peer, address: r.address, error: r.error }).collect();
+    let without_vllm = node.engine.without_vllm.as_ref().filter(|gpu| gpu.is_unused).map(|gpu| {
+        format!(
+            "{}: {}",
+            gpu.name,
+            gpu.obstacle.as_deref().unwrap_or("run `starling engine install`, and restart the node")
+        )
+    });
     Status {
         node: core.node(),
         version: env!("CARGO_PKG_VERSION").into(),
@@ -62,7 +69,12 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         machine: node.pauses.machine_status(node.credit.jobs()),
         names: core.membership().live().into_iter().filter_map(with_name).collect(),
         device: core.device().clone(),
-        gpu_unused: node.pauses.gpu_left().or_else(|| core.hosting().unused_gpu().map(|unused| unused.why)),
+        gpu_unused: node
+            .pauses
+            .gpu_left()
+            .or_else(|| core.hosting().unused_gpu().map(|unused| unused.why))
+            .or(without_vllm),
+        engine: core.has(Role::Server).then(|| (*node.engine).clone()),
         addresses: core.transport().addresses(),
         reach: reach::of(&node.mesh),
         connections: reach::connections(&node.mesh).into_values().collect(),

@@ -6,6 +6,7 @@ use crate::guest::gpu_memory::GpuSensor;
 use crate::lifecycle::run::COMPUTE_NICE;
 use anyhow::{Context, anyhow};
 use starling_api::BadInput;
+use starling_api::types::fit::{EngineSummary, GpuWithoutVllm};
 use starling_api::types::nodes::describe_device;
 use starling_compute::{Compute, TrainerOptions, WeightFormat};
 use starling_engine::device::{self, Probe, WatchedGpu};
@@ -34,6 +35,7 @@ pub struct Engines {
     pub compute: Arc<dyn Compute>,
     /// One for each GPU on which an engine computes.
     pub(crate) gpu_sensors: Vec<GpuSensor>,
+    pub(crate) summary: EngineSummary,
 }
 
 impl std::fmt::Debug for Engines {
@@ -51,18 +53,19 @@ pub fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines
         Err(error) if llama_cpp::is_required(settings) => return Err(BadInput::wrap(anyhow!("--engine: {error}"))),
         found => found.inspect_err(|error| tracing::warn!("llama.cpp is installed, but stays unused: {error}")),
     };
-    let Engines { mut opened, compute: training, mut gpu_sensors } = start_training_engine(settings, directory)?;
-    let has_vllm = training.capabilities().takes_other_architectures;
+    let Engines { mut opened, compute: training, mut gpu_sensors, mut summary } =
+        start_training_engine(settings, directory)?;
+    let has_vllm = summary.has_vllm;
+    let would_take_vllm = !has_vllm
+        && settings.engine == EngineChoice::Auto
+        && settings.device != DeviceChoice::Cpu
+        && settings.roles.contains(&Role::Server);
+    summary.without_vllm = would_take_vllm.then(|| gpu_without_vllm(&opened)).flatten();
     let Ok(Some((options, gpu))) = llama else {
-        if llama.is_ok()
-            && !has_vllm
-            && settings.engine == EngineChoice::Auto
-            && settings.device != DeviceChoice::Cpu
-            && settings.roles.contains(&Role::Server)
-        {
+        if llama.is_ok() && would_take_vllm {
             advise(&opened);
         }
-        return Ok(Engines { opened, compute: training, gpu_sensors });
+        return Ok(Engines { opened, compute: training, gpu_sensors, summary });
     };
     if let Some(gpu) = gpu.as_ref().filter(|gpu| !opened.probe.record.name.contains(&gpu.name)) {
         let index = if let DeviceChoice::Vulkan(index) = settings.device { Some(index) } else { None };
@@ -76,7 +79,16 @@ pub fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines
     // Each model's engine has a class of its own.
     opened.probe.record.numeric_class.clear();
     let compute = Arc::new(WithLlama::new(training, llama_cpp::preference(settings, has_vllm), options, gpu.as_ref()));
-    Ok(Engines { opened, compute, gpu_sensors })
+    summary.name += ", and llama.cpp";
+    Ok(Engines { opened, compute, gpu_sensors, summary })
+}
+
+fn gpu_without_vllm(opened: &Opened) -> Option<GpuWithoutVllm> {
+    let driver = Driver::list();
+    let name = driver.as_ref().ok()?.gpus.first()?.name.clone();
+    let absent = starling_machine::Capability::Vllm.check().err().map(|why| why.to_string());
+    let obstacle = absent.or_else(|| pinned_gpus(&driver).err().map(|why| why.to_string()));
+    Some(GpuWithoutVllm { name, is_unused: opened.device.is_cpu(), obstacle })
 }
 
 fn advise(opened: &Opened) {
@@ -100,7 +112,8 @@ fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Re
             true => GpuSensor::Builtin(opened.device.clone()),
             false => GpuSensor::Unknown(opened.probe.record.name.clone()),
         };
-        return Ok(Engines { opened, compute, gpu_sensors: vec![sensor] });
+        let summary = EngineSummary { name: "the built-in engine".into(), ..EngineSummary::default() };
+        return Ok(Engines { opened, compute, gpu_sensors: vec![sensor], summary });
     };
     installation.gpus = settings.gpus.take(&installation.gpus).map_err(BadInput::wrap)?;
     installation.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -118,8 +131,14 @@ fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Re
         WatchedNvidiaGpu::find(gpu).map_or(GpuSensor::Unknown(gpu.name.clone()), GpuSensor::Nvidia)
     };
     let gpu_sensors = installation.gpus.iter().map(sensor).collect();
+    let summary = EngineSummary {
+        name: "vLLM and PyTorch".into(),
+        has_vllm: true,
+        warnings: installation.warnings.clone(),
+        without_vllm: None,
+    };
     let compute = ExternalCompute::new(options, installation, &mut opened.probe.record);
-    Ok(Engines { opened, compute: Arc::new(compute), gpu_sensors })
+    Ok(Engines { opened, compute: Arc::new(compute), gpu_sensors, summary })
 }
 
 /// Opens the device that `--device` names and measures it. A node that hosts no models computes nothing: it only names

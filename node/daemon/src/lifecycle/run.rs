@@ -143,7 +143,7 @@ async fn start(
     // Only this process has the store open, so no running agent uses this folder.
     starling_agents::remove_leftovers(&data.path().join("scratch"));
     let (wanted, engine_directory) = (settings.clone(), data.engine());
-    let Engines { opened: device, compute, gpu_sensors } =
+    let Engines { opened: device, compute, gpu_sensors, summary } =
         tokio::task::spawn_blocking(move || device::start(&wanted, &engine_directory)).await??;
     tracing::info!("computes on {}", describe_device(&device.probe.record));
     let token = data.admin_token()?;
@@ -233,6 +233,7 @@ async fn start(
     let bundles = bundles.context("cannot make the directory for deployed agents")?.map(Arc::new);
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {
+        engine: Arc::new(summary),
         job_progress: Arc::default(),
         tokenizing: Arc::default(),
         core: core.clone(),

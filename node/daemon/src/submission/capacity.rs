@@ -1,7 +1,14 @@
-//! Whether a present server has the memory to train a job that was just submitted.
+//! Whether a present server has the memory to train a job, and which changes would make it fit.
 
 use super::CONFIG_WITHIN;
+use super::job_models::{JobModel, is_known};
+use crate::node::Node;
 use crate::serving::model_files;
+use serde_json::{Map, Value, json};
+use starling_api::types::fit::{Fit, Fix, MemoryShortage};
+use starling_api::types::jobs::{Job, Submission};
+use starling_compute::ComputeError;
+use starling_compute::memory::{Remedy, usual_lora};
 use starling_core::NodeCore;
 use starling_protocol::ModelName;
 use starling_protocol::job::TrainerSpec;
@@ -14,18 +21,47 @@ use tokio::time::{sleep, timeout};
 const JUDGED_WITHIN: Duration = Duration::from_secs(4);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
+/// Whether this node can train a job whose weights it may not have yet.
+pub(super) async fn fit(node: &Node, s: &Submission) -> Fit {
+    let (core, model) = (&node.core, &s.spec.model);
+    let stage = if s.spec.steps > 0 { Some(&s.spec) } else { s.warm_start.as_ref().map(|stage| &stage.spec) };
+    let Some(stage) = stage.filter(|_| core.has(Role::Server)) else { return Fit::Unknown };
+    let size = match is_known(core, model) {
+        true => stored_size(core, model).await,
+        false => JobModel::trained(s).future_size(node).await,
+    };
+    match size.and_then(|size| judge(core, model, &size, &stage.trainer_spec())) {
+        None => Fit::Unknown,
+        Some(Ok(())) => Fit::Fits,
+        Some(Err(shortage)) => Fit::TooLarge { shortage, other_servers: other_servers(core, model).len() },
+    }
+}
+
+/// What keeps every present server from starting an open job. Other servers only judge the running job.
+pub(crate) async fn shortage_of_job(core: &NodeCore, job: &Job) -> Option<MemoryShortage> {
+    let model = &job.model;
+    if job.end.is_some() || job.steps > 0 || job.of == 0 {
+        return None;
+    }
+    let others = other_servers(core, model);
+    let of_others = others.iter().map(|record| shortage_of(record, model)).collect::<Option<Vec<_>>>()?;
+    if !core.has(Role::Server) {
+        let text = of_others.into_iter().next()?;
+        return Some(MemoryShortage { problem: text.clone(), text, fixes: Vec::new() });
+    }
+    let state = core.groups().state(model)?.get();
+    own_shortage(core, model, &state.jobs.iter().find(|it| it.job == job.job)?.spec.trainer_spec()).await?.err()
+}
+
 /// The warning if no server can. The job waits for a larger one all the same.
 pub(super) async fn warning(core: &NodeCore, model: &ModelName, trainer: &TrainerSpec) -> Option<String> {
     let own = match core.has(Role::Server) {
-        true => Some(timeout(CONFIG_WITHIN, own_shortage(core, model, trainer)).await.ok()??),
+        true => Some(own_shortage(core, model, trainer).await?.err()?.text),
         false => None,
     };
     let of_all = async {
         loop {
-            let mut others = core.membership().live_records();
-            others.retain(|it| {
-                it.node != core.node() && it.roles.contains(&Role::Server) && core.invited().has_for(model, it.node)
-            });
+            let others = other_servers(core, model);
             if !others.is_empty() {
                 sleep(LOOK_EVERY).await;
                 if matches!(core.ask_leader(model, Ask::Status).await, Ok(LeaderReply::Status(it)) if it.ledger.is_some())
@@ -45,11 +81,75 @@ pub(super) async fn warning(core: &NodeCore, model: &ModelName, trainer: &Traine
     }
 }
 
-async fn own_shortage(core: &NodeCore, model: &ModelName, trainer: &TrainerSpec) -> Option<String> {
-    let config = model_files::fetch_one(core, model, "config.json").await.ok()?;
+fn other_servers(core: &NodeCore, model: &ModelName) -> Vec<NodeRecord> {
+    let mut others = core.membership().live_records();
+    others.retain(|it| {
+        it.node != core.node() && it.roles.contains(&Role::Server) && core.invited().has_for(model, it.node)
+    });
+    others
+}
+
+/// A model's `config.json`, and the length of its weights.
+type Size = (Vec<u8>, u64);
+/// `None` if the size is not known, or the engine does not know the model.
+type Verdict = Option<Result<(), MemoryShortage>>;
+
+async fn stored_size(core: &NodeCore, model: &ModelName) -> Option<Size> {
+    let config = timeout(CONFIG_WITHIN, model_files::fetch_one(core, model, "config.json")).await.ok()?.ok()?;
     let state = core.groups().state(model)?.get();
     let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref())?;
-    core.hosting().training_shortage(model, &config, base.len_bytes, trainer).map(|why| format!("training {why}"))
+    Some((config, base.len_bytes))
+}
+
+async fn own_shortage(core: &NodeCore, model: &ModelName, trainer: &TrainerSpec) -> Verdict {
+    judge(core, model, &stored_size(core, model).await?, trainer)
+}
+
+fn judge(core: &NodeCore, model: &ModelName, (config, len_bytes): &Size, trainer: &TrainerSpec) -> Verdict {
+    let check = |trainer: &TrainerSpec| core.hosting().check_training(model, config, *len_bytes, trainer);
+    let shortage = match check(trainer) {
+        Ok(()) => return Some(Ok(())),
+        Err(ComputeError::Memory(shortage)) => shortage,
+        Err(_) => return None,
+    };
+    let mut fixes: Vec<Fix> = shortage.remedies.iter().map(|remedy| fix(&[*remedy])).collect();
+    let mut text = format!("training {shortage}");
+    // A model may need LoRA and one more change, such as a 4-bit base.
+    if trainer.lora.is_none()
+        && let Err(ComputeError::Memory(rest)) = check(&TrainerSpec { lora: Some(usual_lora()), ..trainer.clone() })
+        && !rest.remedies.is_empty()
+    {
+        let with_lora = rest.remedies.iter().rev().map(|remedy| fix(&[Remedy::Lora, *remedy]));
+        fixes = with_lora.chain(fixes).collect();
+        let all: Vec<&str> = fixes.iter().map(|fix| fix.text.as_str()).collect();
+        text = format!("training {}; it fits with {}", shortage.numbers(), all.join(", or with "));
+    }
+    Some(Err(MemoryShortage { problem: format!("training {}", shortage.numbers()), text, fixes }))
+}
+
+/// The `remedies` together.
+fn fix(remedies: &[Remedy]) -> Fix {
+    let text = remedies.iter().map(Remedy::to_string).collect::<Vec<_>>().join(" and ");
+    let (mut keys, mut node_options) = (Map::new(), Vec::new());
+    let mut set = |table: &str, key: &str, value: Value| keys.entry(table).or_insert(json!({}))[key] = value;
+    for remedy in remedies {
+        match *remedy {
+            Remedy::Lora => set("trainer", "lora", json!({ "rank": usual_lora().rank })),
+            Remedy::Bf16Training => set("trainer", "dtype", "bf16".into()),
+            Remedy::OneMinibatch => set("trainer", "minibatches", 1.into()),
+            Remedy::Int4 => set("model", "quantize", "int4".into()),
+            Remedy::Bf16Engine => node_options.push("--engine-dtype=bf16".into()),
+            Remedy::Format(format) => node_options.push(format!("--weight-format={format}")),
+            Remedy::TrainGpus(count) => node_options.push(format!("--train-gpus={count}")),
+            Remedy::CacheMemory(mib) | Remedy::ShorterContext { cache_mib: mib, .. } => {
+                node_options.push(format!("--cache-memory={mib}MiB"));
+            }
+            Remedy::HostMemory(_) | Remedy::ServeAlone | Remedy::SmallerModel { .. } => {
+                return Fix { text, ..Fix::default() };
+            }
+        }
+    }
+    Fix { text, keys, node_options }
 }
 
 fn shortage_of(record: &NodeRecord, model: &ModelName) -> Option<String> {

@@ -209,6 +209,23 @@ impl<'a> JobModel<'a> {
         blocking(read).await.map_err(AdminError::failed)?
     }
 
+    /// The `config.json` of a model that the mesh lacks, and the length of its weights, as they will be after its import.
+    pub(super) async fn future_size(self, node: &Node) -> Option<(Vec<u8>, u64)> {
+        let len_bytes = match (&self.source.hub, &self.source.path) {
+            // A GGUF file is converted, so its length says nothing.
+            (_, Some(path)) if path.is_file() => return None,
+            (Some(hub), _) => hub.len_bytes,
+            (None, Some(path)) => {
+                let files = std::fs::read_dir(path).ok()?.flatten().map(|entry| entry.path());
+                let weights = files.filter(|file| file.extension().is_some_and(|ending| ending == "safetensors"));
+                weights.filter_map(|file| file.metadata().ok()).map(|file| file.len()).sum()
+            }
+            (None, None) => embedded::WEIGHTS.len() as u64,
+        };
+        let config = self.small_files(node).await.ok()?.remove("config.json")?;
+        if self.source.quantize.is_some() { int4::estimate(&config, len_bytes).ok() } else { Some((config, len_bytes)) }
+    }
+
     /// The model's small files, and whether it is gated. A model of the Hub is checked as far as these tell.
     async fn describe(self, node: &Node) -> Result<(SmallFiles, bool), AdminError> {
         let (core, field, mut files) = (&node.core, format!("{}.path", self.field), self.small_files(node).await?);
@@ -271,7 +288,7 @@ pub(super) async fn check(node: &Node, s: &Submission) -> Result<Vec<String>, Ad
 
 /// Whether the node knows the model. Just after its start it may have models in its store that it has not announced
 /// yet.
-fn is_known(core: &NodeCore, model: &ModelName) -> bool {
+pub(super) fn is_known(core: &NodeCore, model: &ModelName) -> bool {
     // The announcement of a drop may arrive before this node's replica has applied it.
     let has_replica = core.groups().state(model).is_some_and(|state| !state.get().dropped);
     core.models().get(model).is_some() || has_replica && !core.models().is_dropped(model)

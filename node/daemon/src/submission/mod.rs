@@ -2,10 +2,11 @@
 //! puts the job into the model's log. It also stops jobs.
 
 mod architecture;
-mod capacity;
+pub(crate) mod capacity;
 mod int4;
 mod job_models;
 mod paths;
+mod requests;
 mod rows;
 pub(crate) mod task_sets;
 mod teacher;
@@ -29,7 +30,7 @@ use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
 use starling_protocol::roster::Strangers;
-use starling_protocol::wire::AGENTS_REVISION;
+use starling_protocol::wire::{AGENTS_REVISION, MEETING_REVISION};
 use starling_protocol::{JobId, ModelName};
 use std::time::Duration;
 
@@ -42,8 +43,15 @@ const CONFIG_WITHIN: Duration = Duration::from_secs(2);
 /// A step's log entry has 32 bytes for each rollout that it consumed, and must fit in one message of 4 MiB.
 const EPISODES_PER_STEP_MAX: u64 = 130_000;
 
-/// `POST /jobs/check`: refuses what can be refused without the models' weights and the job's tasks.
+/// `POST /jobs/check`: all that can be said of a job without its models' weights and its tasks.
 pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChecked, AdminError> {
+    let mut warnings = refuse_early(node, s).await?;
+    warnings.extend(rows::check_template(node, s).await.unwrap_or_default());
+    Ok(JobChecked { model: s.spec.model.clone(), warnings, fit: capacity::fit(node, s).await })
+}
+
+/// Refuses what can be refused without the models' weights and the job's tasks. Returns warnings about the teacher.
+async fn refuse_early(node: &Node, s: &mut Submission) -> Result<Vec<String>, AdminError> {
     for spec in std::iter::once(&mut s.spec).chain(s.warm_start.as_mut().map(|stage| &mut stage.spec)) {
         if spec.deployers.is_empty() {
             spec.deployers = vec![node.core.node()];
@@ -67,12 +75,13 @@ pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChec
         ));
     }
     int4::check_import(s).await?;
-    Ok(JobChecked { model: s.spec.model.clone(), warnings: job_models::check(node, s).await? })
+    requests::check(&s.spec)?;
+    job_models::check(node, s).await
 }
 
 /// Puts a job into its model's log, behind its warm start; creates the models that the mesh lacks.
 pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitReport, AdminError> {
-    let (core, JobChecked { model, warnings: of_models }) = (&node.core, check_job(node, &mut s).await?);
+    let (core, model, of_models) = (&node.core, s.spec.model.clone(), refuse_early(node, &mut s).await?);
     let rows::Tokenized { submission: mut s, mut warnings, mut notes } = rows::prepare(node, s).await?;
     warnings.extend(of_models);
     let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
@@ -90,6 +99,14 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
     if let Some(teacher) = JobModel::teacher(&s) {
         teacher.create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
     }
+    if s.spec.script.is_some() && has_older_voter(core, &model) {
+        s.spec.script = None;
+        s.warm_start.iter_mut().for_each(|stage| stage.spec.script = None);
+        notes.push(format!(
+            "a voter of {model} runs a release before 0.6.0, so the job cannot remember how its episodes are run: give \
+             `attach` all those arguments again"
+        ));
+    }
     let mut warm_start = None;
     if let Some(stage) = s.warm_start {
         let (steps, learning_rate) = (stage.spec.steps, stage.spec.trainer.learning_rate);
@@ -104,10 +121,12 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         drop(with_leader(|| propose(core, &model, &stop)).await);
     }
     let job = job?;
-    if let Some(trainer) = trainer {
-        warnings.extend(capacity::warning(core, &model, &trainer).await);
-    }
-    Ok(SubmitReport { job, model, created, learning_rate, warnings, notes, warm_start })
+    let capacity_warning = match trainer {
+        Some(trainer) => capacity::warning(core, &model, &trainer).await,
+        None => None,
+    };
+    warnings.extend(capacity_warning.clone());
+    Ok(SubmitReport { job, model, created, learning_rate, warnings, capacity_warning, notes, warm_start })
 }
 
 /// Whether the model has several invited servers, and neither they nor its voters run a release with the former scheduler.
@@ -118,6 +137,13 @@ fn has_upgraded_pool(core: &NodeCore, model: &ModelName) -> bool {
     let voters = core.models().get(model).map(|announced| announced.voters).unwrap_or_default();
     let is_upgraded = |node: &_| core.membership().of_record(*node, |it| it.revision >= AGENTS_REVISION) == Some(true);
     servers.len() > 1 && servers.iter().chain(&voters).all(is_upgraded)
+}
+
+fn has_older_voter(core: &NodeCore, model: &ModelName) -> bool {
+    let voters = core.models().get(model).map(|announced| announced.voters).unwrap_or_default();
+    voters
+        .into_iter()
+        .any(|voter| core.membership().of_record(voter, |it| it.revision < MEETING_REVISION) == Some(true))
 }
 
 /// Makes the job's sets durable on two nodes, and fills in the settings that depend on its model.
@@ -235,6 +261,7 @@ mod tests {
             created,
             learning_rate,
             warnings: Vec::new(),
+            capacity_warning: None,
             notes: Vec::new(),
             warm_start: None,
         };

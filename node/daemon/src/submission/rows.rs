@@ -2,6 +2,7 @@
 //! names tokens, which every leader trains on as they are. A preview takes the same way, and stores no tokens.
 
 use super::job_models::JobModel;
+use super::requests;
 use super::tokenizer::{Rows, SetTokenizer};
 use crate::error::AdminError;
 use crate::node::Node;
@@ -10,6 +11,7 @@ use starling_api::types::jobs::Submission;
 use starling_api::types::preview::{Preview, PreviewRequest, RowPreview, SetPreview, TokenSpan};
 use starling_core::runtime::blocking;
 use starling_gateway::text::{ChatFormat, TemplateProblem};
+use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use starling_protocol::task::TaskIndexer;
 use starling_protocol::transcript::TokenSequence;
@@ -38,8 +40,8 @@ pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized,
     }
     let (files, node) = (JobModel::trained(&s).small_files(node).await?, node.clone());
     let work = move || {
-        let tokenizer = SetTokenizer::new(node, &files)?;
-        warnings.extend(template_warnings(&tokenizer.format));
+        let tokenizer = SetTokenizer::new(node, &files, requests::defaults(&s.spec))?;
+        warnings.extend(template_warnings(&tokenizer.format, &s.spec));
         for (name, file, is_supervised) in
             files_of(&mut s).filter(|(.., is_supervised)| *is_supervised || checks_prompts)
         {
@@ -61,13 +63,16 @@ pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized,
 }
 
 /// The warnings about the model's chat template; `None` if its files cannot be read, which the import reports.
-async fn check_template(node: &Node, submission: &Submission) -> Option<Vec<String>> {
+pub(super) async fn check_template(node: &Node, submission: &Submission) -> Option<Vec<String>> {
     let model = JobModel::trained(submission);
     let files = tokio::time::timeout(TEMPLATE_WAIT_MAX, model.small_files(node)).await.ok()?.ok()?;
-    blocking(move || model_files::chat_format(&files).ok().as_ref().map(template_warnings)).await.ok()?
+    let spec = submission.spec.clone();
+    blocking(move || model_files::chat_format(&files).ok().map(|format| template_warnings(&format, &spec)))
+        .await
+        .ok()?
 }
 
-fn template_warnings(format: &ChatFormat) -> Vec<String> {
+fn template_warnings(format: &ChatFormat, spec: &JobSpec) -> Vec<String> {
     let warning = |problem: &TemplateProblem| {
         let effect = match problem {
             TemplateProblem::Prompt(_) => "chat requests will be refused",
@@ -78,7 +83,7 @@ fn template_warnings(format: &ChatFormat) -> Vec<String> {
         };
         format!("model: {effect}, because {problem}")
     };
-    format.problems().iter().map(warning).collect()
+    format.problems().iter().map(warning).chain(requests::warnings(format, spec)).collect()
 }
 
 /// `POST /jobs/preview`. The collector deletes the rows, which no job names.
@@ -89,6 +94,7 @@ pub(crate) async fn preview(
     if rows > PREVIEWED_MAX {
         return Err(AdminError::bad(format!("rows: expected at most {PREVIEWED_MAX}, got {rows}")));
     }
+    requests::check(&submission.spec)?;
     store_files(&node, &mut submission).await?;
     let model = JobModel::trained(&submission);
     if model.exists(&node).await? {
@@ -96,8 +102,9 @@ pub(crate) async fn preview(
     }
     let files = model.small_files(&node).await?;
     let work = move || {
-        let mut tokenizer = SetTokenizer::new(node, &files)?;
+        let mut tokenizer = SetTokenizer::new(node, &files, requests::defaults(&submission.spec))?;
         tokenizer.tools = tools;
+        let mut of_job = requests::warnings(&tokenizer.format, &submission.spec);
         let tasks = if submission.check_prompts { Rows::Prompts } else { Rows::Tasks };
         let sets = files_of(&mut submission).map(|(name, file, is_supervised)| {
             let mut first_rows = Vec::new();
@@ -108,7 +115,10 @@ pub(crate) async fn preview(
                 }
                 Ok(())
             });
-            found.map(|found| SetPreview { first_rows, ..found })
+            found.map(|mut found| {
+                found.warnings.append(&mut of_job);
+                SetPreview { first_rows, ..found }
+            })
         });
         Ok(Preview { context_len: tokenizer.format.context_len(), sets: sets.collect::<Result<_, AdminError>>()? })
     };

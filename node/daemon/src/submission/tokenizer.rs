@@ -7,7 +7,9 @@ use crate::serving::{model_files, model_loading};
 use rayon::prelude::*;
 use starling_api::types::preview::{Lengths, SetPreview};
 use starling_core::task_sets::{Span, TaskReader};
-use starling_gateway::supervised::{Note, TokenizedRow, TranscriptError, tokenize, tokenize_prompt};
+use starling_gateway::supervised::{
+    Note, RequestDefaults, TokenizedRow, TranscriptError, tokenize_prompt, tokenize_with,
+};
 use starling_gateway::text::ChatFormat;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::task::Task;
@@ -43,15 +45,16 @@ pub(super) struct SetTokenizer {
     pub(super) format: ChatFormat,
     /// The tools that prompts are rendered with.
     pub(super) tools: Vec<serde_json::Value>,
+    defaults: RequestDefaults,
     pool: rayon::ThreadPool,
 }
 
 impl SetTokenizer {
-    pub(super) fn new(node: Node, files: &SmallFiles) -> Result<Self, AdminError> {
+    pub(super) fn new(node: Node, files: &SmallFiles, defaults: RequestDefaults) -> Result<Self, AdminError> {
         let format = model_files::chat_format(files).map_err(|e| AdminError::bad(format!("model: {e}")))?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let pool = starling_machine::threads::pool(cores, NICENESS, "tokenizer").map_err(AdminError::failed)?;
-        Ok(Self { node, format, tools: Vec::new(), pool })
+        Ok(Self { node, format, tools: Vec::new(), defaults, pool })
     }
 
     /// Hands each usable row of `file` to `take`, in order. Refuses a set without any.
@@ -106,16 +109,17 @@ impl SetTokenizer {
     /// The row as far as the model's context has room for it, and its number of tokens before that.
     fn row(&self, rows: Rows, line: &str) -> anyhow::Result<(TokenizedRow, usize)> {
         let mut row = match rows {
-            Rows::Transcripts => tokenize(&self.format, line)?,
-            Rows::Prompts | Rows::SomePrompts | Rows::Tasks => tokenize_prompt(&self.format, line, &self.tools)
-                .unwrap_or_else(|error| match error {
+            Rows::Transcripts => tokenize_with(&self.format, line, &self.defaults)?,
+            Rows::Prompts | Rows::SomePrompts | Rows::Tasks => {
+                tokenize_prompt(&self.format, line, &self.tools, &self.defaults).unwrap_or_else(|error| match error {
                     TranscriptError::NoPrompt(unused_columns) if rows == Rows::Tasks => {
                         TokenizedRow { unused_columns, ..TokenizedRow::default() }
                     }
                     other => {
                         TokenizedRow { notes: [Note::Skipped(other.to_string())].into(), ..TokenizedRow::default() }
                     }
-                }),
+                })
+            }
         };
         let (tokens, context) = (row.sequences.iter().map(|it| it.tokens.len()).sum(), self.format.context_len());
         if rows != Rows::Transcripts && tokens >= context {

@@ -28,7 +28,8 @@ pub enum SetupError {
     Cuda(#[from] CudaError),
     #[error(
         "NVIDIA's driver is too old: it supports {found}, and PyTorch was built for {needed}; update it to {} (for \
-         WSL2, on Windows)",
+         WSL2, on Windows). A container or a hosted notebook has its host's driver: choose a host with {needed} or newer, \
+         or install builds of vLLM and PyTorch for {found} yourself, and name their Python with --engine-python",
         driver_for(*.needed)
     )]
     OldDriver { found: CudaVersion, needed: CudaVersion },

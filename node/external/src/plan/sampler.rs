@@ -6,7 +6,7 @@ use super::{Arrangement, LEAST_TOKENS, LONG_TOKENS, Plan, PlanInput, Sharing, US
 use crate::Gpu;
 use starling_compute::memory::Shortage;
 
-/// The episodes of a usual step, and the tokens of each. With a smaller KV cache they wait for each other.
+/// The episodes of a step of agents, and the tokens of each. With a smaller KV cache they wait for each other.
 pub(super) const STEP_EPISODES: u64 = 64;
 pub(super) const EPISODE_TOKENS: usize = 2047;
 /// A GPU that holds no longer context would refuse most agents' requests.
@@ -136,10 +136,13 @@ fn default_cache(input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>
     let can_take_turns = input.parallelism.remote.is_none()
         && sizes.host_for_turns(&lora, serving.replicas.len()) <= input.host_free_bytes
         && shared.room() >= needs(&shared, LEAST_TOKENS).saturating_add(PROCESS_BYTES);
+    let default_step = sizes.default_step_cache();
     // Beyond a step's episodes, half of the memory is for longer samples or a larger trainer.
     let (roomy, tight) = (beside(LONG_TOKENS), beside(USEFUL_TOKENS));
     match can_take_turns {
         _ if roomy >= step => KvCache::Fixed(step.max(roomy / 2)),
+        // Turns copy both models twice in every step, and discard the cached prompts. The margin is for larger adapters.
+        _ if roomy >= default_step => KvCache::Fixed(default_step.max(roomy.saturating_sub(MARGIN_BYTES))),
         // A trainer keeps its CUDA context while it waits.
         true => KvCache::AllBut(PROCESS_BYTES),
         false if beside(LEAST_TOKENS) >= useful => KvCache::Fixed((tight / 3 * 2).min(step).max(useful)),

@@ -30,6 +30,9 @@ const SAMPLER_RANKS: u32 = 2 * 16;
 /// About the most that the two sides of one matrix sum to, in units of the hidden size.
 const MATRIX_WIDTHS: u64 = 5;
 
+/// What a layer's backward pass takes more without bf16, in values of 16 bits for each value of a token's queries.
+const EMULATED_QUERY_VALUES: u64 = 16;
+
 /// NCCL's buffers in a process that computes together with others.
 const COLLECTIVES_BYTES: u64 = 1 << 29;
 /// Sequences of the longest context that count as any number of them.
@@ -46,6 +49,8 @@ pub(super) struct Sizes<'a> {
     /// The sampler's tensor parallel size. Its sizes are those of one process.
     shards: u64,
     is_on_cpu: bool,
+    /// Whether a GPU has no bf16, so that the trainer's layers are not compiled, and compute their attention in f32.
+    emulates_bf16: bool,
     pub(super) batch: Batch,
 }
 
@@ -82,6 +87,7 @@ impl<'a> Sizes<'a> {
             value_bytes,
             shards: 1,
             is_on_cpu: input.gpus.is_empty(),
+            emulates_bf16: value_bytes == 2 && input.gpus.iter().any(|gpu| gpu.compute_capability < (8, 0)),
             batch: Batch::most(input.gpus.first()),
         }
     }
@@ -131,6 +137,12 @@ impl<'a> Sizes<'a> {
     /// A KV cache for the episodes of a usual step.
     pub(super) fn step_cache(&self) -> u64 {
         self.cache().bytes_for(STEP_EPISODES, EPISODE_TOKENS.min(self.shape.context_len))
+    }
+
+    /// A KV cache for a step at a job's defaults: 16 prompts of up to 255 tokens, each with 8 completions of 256. A
+    /// completion also has its own copy of its prompt's last block.
+    pub(super) fn default_step_cache(&self) -> u64 {
+        sum([self.cache().bytes_for(16, 255), self.cache().bytes_for(16 * 8, 256 + 63)])
     }
 
     pub(super) fn context_len(&self, kv_cache_bytes: u64) -> usize {
@@ -232,6 +244,7 @@ impl<'a> Sizes<'a> {
             (product([layers + 8, hidden]), sum([6 * hidden, mlp.saturating_mul(7), query.saturating_mul(3)]));
         // A recurrent state has a row of the values of all heads for each of a key's 128 dimensions.
         let layer = sum([layer, 4 * (self.shape.state_size as u64 / 128)]);
+        let layer = sum([layer, if self.emulates_bf16 { query.saturating_mul(EMULATED_QUERY_VALUES) } else { 0 }]);
         let peak = sum([held, product([layer, if self.is_on_cpu { 2 } else { 1 }])]);
         [if self.is_on_cpu { peak } else { held }, peak].map(|values| product([values, self.value_bytes]).max(1))
     }

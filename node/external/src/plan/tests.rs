@@ -76,8 +76,10 @@ fn usual_models_get_the_first_plan_that_fits() {
     for (model, trainer, sizes, host_gib, sharing, places) in [
         (qwen3_4b(), &lora, &[24][..], 14, Sharing::SideBySide, (0, Some(0))),
         (qwen3_4b(), &lora, &[24], 28, Sharing::InTurns, (0, Some(0))),
-        // Side by side, the KV cache would not hold the episodes of a step.
+        // Side by side, the KV cache would not hold a step at the defaults.
         (qwen3_4b(), &lora, &[32], 28, Sharing::InTurns, (0, Some(0))),
+        (qwen3_4b(), &lora, &[40], 28, Sharing::SideBySide, (0, Some(0))),
+        (qwen3(2048, 28, 2032), &lora, &[24], 64, Sharing::SideBySide, (0, Some(0))),
         (qwen3_4b(), &lora, &[48], 28, Sharing::SideBySide, (0, Some(0))),
         (qwen3_8b(), &lora, &[24], 44, Sharing::InTurns, (0, Some(0))),
         (qwen3_8b(), &lora, &[24], 28, Sharing::ServeOnly, (0, None)),

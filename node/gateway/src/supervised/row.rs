@@ -205,7 +205,9 @@ impl Row {
                 for (at, message) in messages.iter_mut().enumerate() {
                     as_openai(at, message, &Value::Null, &mut notes)?;
                 }
-                let body = json!({ "model": "", "messages": messages, "tools": tools });
+                let variables = decoded(columns.take("chat_template_kwargs")?);
+                let body =
+                    json!({ "model": "", "messages": messages, "tools": tools, "chat_template_kwargs": variables });
                 Content::Chat { body: body.to_string(), answers: Vec::new() }
             }
             _ => return Err(TranscriptError::NoPrompt(columns.names())),

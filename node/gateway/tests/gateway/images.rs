@@ -200,8 +200,13 @@ async fn a_job_with_a_teacher_refuses_images() {
 #[test]
 fn rows_with_images_are_prompts_and_no_transcripts() {
     let (format, image) = (vision_format(), column(&png_frame(3, 1, &[0])));
-    let prompt =
-        tokenize_prompt(&format, &json!({ "prompt": [user("q")], "images": [image, image] }).to_string(), &[]).unwrap();
+    let prompt = tokenize_prompt(
+        &format,
+        &json!({ "prompt": [user("q")], "images": [image, image] }).to_string(),
+        &[],
+        &Default::default(),
+    )
+    .unwrap();
     assert!(
         format.decode_all(&prompt.sequences[0].tokens).starts_with("user:<image><image>q")
             && prompt.unused_columns.is_empty()
@@ -209,7 +214,7 @@ fn rows_with_images_are_prompts_and_no_transcripts() {
     let (asked, answer) =
         (json!({ "role": "user", "content": [{ "type": "image" }] }), json!({ "role": "assistant", "content": "x" }));
     assert!(
-        tokenize_prompt(&format, &json!({ "prompt": [asked] }).to_string(), &[])
+        tokenize_prompt(&format, &json!({ "prompt": [asked] }).to_string(), &[], &Default::default())
             .unwrap_err()
             .to_string()
             .contains("got 0")
@@ -227,7 +232,7 @@ fn a_preview_places_and_checks_images_as_an_episode_will() {
     let file = png_frame(3, 1, &[0]);
     let preview = |role: &str, text: &str, images: &[Value]| {
         let row = json!({ "prompt": [{ "role": role, "content": text }], "images": images });
-        tokenize_prompt(&format, &row.to_string(), &[])
+        tokenize_prompt(&format, &row.to_string(), &[], &Default::default())
     };
     for (role, text, images, expected) in [
         ("user", "a<image>b", &[column(&file)][..], "user:a<image>b</s>"),

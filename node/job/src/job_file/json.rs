@@ -70,12 +70,15 @@ impl<'de> Visitor<'de> for UniqueKeys {
     }
 }
 
-/// A key with the value `null` keeps its default.
+/// A key with the value `null` keeps its default. What goes into requests stays as it is, since a schema may have null.
 fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(table) => {
             table.retain(|_, item| !item.is_null());
-            table.values_mut().for_each(remove_nulls);
+            let settings = table
+                .iter_mut()
+                .filter(|(key, _)| !matches!(key.as_str(), "chat_template_kwargs" | "generation_kwargs"));
+            settings.for_each(|(_, item)| remove_nulls(item));
         }
         Value::Array(items) => items.iter_mut().for_each(remove_nulls),
         _ => {}

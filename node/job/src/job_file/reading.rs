@@ -204,6 +204,7 @@ impl JobFile {
             straggler_timeout_s: self.straggler_timeout_s,
             draw_by_difficulty: self.draw_by_difficulty,
             episode: self.episode.spec()?,
+            script: self.script.clone().map(Box::new),
             replication: self.replication,
             lease_ttl_ms: self.lease_ttl_s.saturating_mul(1000),
             optimizer_state_every: self.optimizer_state_every.unwrap_or(1),

@@ -1,6 +1,8 @@
 //! The download of a job's models from the Hugging Face Hub.
 
 use starling_api::client::AdminClient;
+use starling_api::terminal::plain;
+use starling_api::types::fit::Fit;
 use starling_api::types::models::ModelQuery;
 use starling_api::{BadInput, routes};
 use starling_job::job_file::ReadJob;
@@ -11,10 +13,18 @@ use starling_job::model_source::PendingWeights;
 ///
 /// # Errors
 /// [`BadInput`] for a name that the Hub does not give out, or the node's refusal.
-pub(super) async fn download_models(client: &AdminClient, job: &mut ReadJob) -> anyhow::Result<()> {
-    let Some(pending) = download_small_files(client, job).await? else { return Ok(()) };
-    client.call_long(routes::CHECK_JOB, &job.submission, || "it checks the job's models".into()).await?;
-    pending.download().await
+pub(super) async fn download_models(client: &AdminClient, job: &mut ReadJob, show_check: bool) -> anyhow::Result<()> {
+    let pending = download_small_files(client, job).await?;
+    if pending.is_none() && !show_check {
+        return Ok(());
+    }
+    let checked = client.call_long(routes::CHECK_JOB, &job.submission, || "it checks the job's models".into()).await?;
+    if show_check {
+        eprintln!("{}", serde_json::json!({ "checked": checked }));
+    } else if let Fit::TooLarge { shortage, .. } = &checked.fit {
+        eprintln!("warning: this server cannot train the job: {}", plain(&shortage.text));
+    }
+    pending.unwrap_or_default().download().await
 }
 
 /// Downloads all but the models' weights. `None` if nothing is needed of the Hub.

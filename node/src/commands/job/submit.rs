@@ -28,9 +28,15 @@ struct Submitted {
 ///
 /// # Errors
 /// [`starling_api::BadInput`] for the file, or the node's refusal.
-pub async fn submit(client: &AdminClient, file: &Path, check_prompts: bool, json: bool) -> anyhow::Result<()> {
+pub async fn submit(
+    client: &AdminClient,
+    file: &Path,
+    check_prompts: bool,
+    show_check: bool,
+    json: bool,
+) -> anyhow::Result<()> {
     let mut job = read(client, file, check_prompts).await?;
-    download_models(client, &mut job).await?;
+    download_models(client, &mut job, show_check).await?;
     let ReadJob { submission, task_sets, .. } = job;
     let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
     let submitted = Submitted { report, task_sets };

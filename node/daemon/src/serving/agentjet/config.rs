@@ -253,6 +253,7 @@ pub(super) fn read(
         straggler_timeout_s: None,
         draw_by_difficulty: false,
         episode: Default::default(),
+        script: None,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),

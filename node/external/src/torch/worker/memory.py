@@ -5,6 +5,7 @@ import torch
 from calls import is_out_of_memory
 from int4 import Int4Linear
 from language_model import CHUNK_LOGITS, LanguageModel, Pass
+from prefix_tree import attention_dtype
 
 # A logit with its log-probability, its probability and their gradients.
 LOGIT_BYTES = 24
@@ -83,7 +84,8 @@ def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
     estimated = layers * state + 3 * saved // layers + (0 if model.has_own_head else LOGIT_BYTES * config.vocab_size)
     can_calibrate = model.device.type == "cuda" and model.has_own_head and context_len >= CALIBRATION_TOKENS[-1]
     held, peak = (can_calibrate and _calibrated(model, probe)) or (estimated, estimated)
-    mask = 4 if getattr(config, "sliding_window", None) else 0
+    # A boolean mask, its negation, and the additive mask that SDPA makes of it.
+    mask = 2 + attention_dtype(model.device, model.dtype).itemsize if getattr(config, "sliding_window", None) else 0
     packed = [layer.weight.numel() for layer in model.module.modules() if isinstance(layer, Int4Linear)]
     return {
         "token_bytes": saved + max(0, peak - layers * state),

@@ -1,13 +1,14 @@
 """Attention within a row that holds a prefix tree of samples in depth-first order, so that each prefix is computed once."""
 
 import functools
+import types
 from collections.abc import Callable
 from typing import Any
 
 import torch
 import transformers
 from torch.nn.attention.flex_attention import create_block_mask, flex_attention
-from transformers.integrations.sdpa_attention import sdpa_attention_forward
+from transformers.integrations.sdpa_attention import repeat_kv, sdpa_attention_forward
 
 from calls import is_out_of_memory
 from fusion import RECOMPILE_LIMIT
@@ -90,8 +91,27 @@ def attend(
                     raise
                 PrefixTree.uses_flex, PrefixTree.flex_failure = False, f"{error!r:.300}"
                 print(f"starling warns: FlexAttention has failed, so packed samples use the slower SDPA: {PrefixTree.flex_failure}")
-        attention_mask = prefix_tree.dense_mask(window, query.dtype)
+        attention_mask = prefix_tree.dense_mask(window, attention_dtype(query.device, query.dtype))
+    if query.is_cuda and attention_dtype(query.device, query.dtype) == torch.float32:
+        return attend_in_f32(module, query, key, value, attention_mask, **options)
     return sdpa_attention_forward(module, query, key, value, attention_mask, **options)
+
+
+def attention_dtype(device: torch.device, dtype: torch.dtype) -> torch.dtype:
+    """Below compute capability 8.0 no fused kernel takes bf16, and PyTorch's fallback keeps the scores of all pairs of tokens."""
+    return torch.float32 if device.type == "cuda" and torch.cuda.get_device_capability(device) < (8, 0) else dtype
+
+
+def attend_in_f32(
+    module: torch.nn.Module, query: torch.Tensor, key: torch.Tensor, value: torch.Tensor, mask: torch.Tensor | None, **options: Any
+) -> tuple[torch.Tensor, None]:
+    """The only fused kernel for f32 is the memory-efficient one, which needs a key and a value for each head of the queries."""
+    key, value = (repeat_kv(states, query.shape[1] // states.shape[1]).float() for states in (key, value))
+    if mask is not None and mask.is_floating_point():
+        mask = mask.float()
+    ungrouped: Any = types.SimpleNamespace(is_causal=getattr(module, "is_causal", True))
+    output, _ = sdpa_attention_forward(ungrouped, query.float(), key, value, mask, **options)
+    return output.to(query.dtype), None
 
 
 transformers.AttentionInterface.register("sdpa", attend)

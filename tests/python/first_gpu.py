@@ -1,0 +1,136 @@
+"""The script of docs/getting-started/first-gpu.md on the CUDA stub. It runs with the Python of this test, which needs the wheel.
+
+STARLING_TEST_CUDA_STUB names the stub, STARLING_TEST_QWEN3 a folder with Qwen3's tokenizer, and STARLING_TEST_TRL_TEMPLATES has its template.
+"""
+
+import json
+import os
+import pathlib
+import random
+import re
+import shutil
+import subprocess
+import sys
+import tempfile
+import unittest
+
+REPOSITORY = pathlib.Path(__file__).parents[2]
+STUB = pathlib.Path(os.environ["STARLING_TEST_CUDA_STUB"])
+EQUIPMENT = REPOSITORY / "tests/python/cuda_stub"
+(SCRIPT,) = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/getting-started/first-gpu.md").read_text(), re.DOTALL)
+TEMPORARY = tempfile.TemporaryDirectory(dir=STUB)
+ROOT = pathlib.Path(TEMPORARY.name)
+# A directory of this name goes before the Hub.
+MODEL = ROOT / "Qwen/Qwen3-1.7B"
+# It stands in for the download, and gives the installer the packages that the stub already has.
+UV = f"""#!/bin/sh
+[ "$1" = venv ] || exit 0
+for last; do :; done
+mkdir -p "$last/bin" && cp "{ROOT}/python" "$last/bin/python"
+"""
+# The installer's self-test compares the GPU's values with the CPU's, and the stub computes none.
+PYTHON = f"""#!/usr/bin/env bash
+[[ "$*" != *"expected a gradient"* ]] || set -- "${{@:1:$#-1}}" cpu
+exec "{STUB}/python" "$@"
+"""
+# The node starts before the installation. Without CUDA graphs, vLLM starts in one minute instead of five.
+BEFORE = """
+import starling
+keys = dict(model="starling-byte", tasks=[{"prompt": "1+1"}], reward=lambda **row: [], steps=1)
+starling.train(**keys, node_options=["--no-port-mapping", "--vllm-flag=--enforce-eager"]).stop()
+starling.drop_model("starling-byte")
+
+def noise(completions, **row):
+    "The stub always draws the same token, and equal rewards would train nothing."
+    return [random.random() for _ in completions]
+"""
+LONG_SAMPLE = """
+import subprocess, sys
+open("job.toml", "w").write("name = 'j'\\nsteps = 1\\ntasks = 'callers'\\ntrainer.lora.rank = 16\\nmodel = { name = 'm', path = 'Qwen/Qwen3-1.7B' }")
+doctor = [sys.executable, "-m", "starling", "doctor", "job.toml", "--verbose", "--json", "--role", "server"]
+starling.install_engines()
+said = subprocess.run(doctor, capture_output=True, text=True).stdout
+promised = int(re.search(r"samples of up to (\\d+) tokens; that is an estimate", said)[1])
+print("promised", promised, re.search(r"vLLM takes.*?estimate", said)[0], flush=True)
+"""
+TRAIN_LONG_SAMPLE = """
+row = {"prompt": "a", "completion": " a" * (promised - 2)}
+starling.train(model=job.model, transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
+"""
+
+
+def setUpModule():
+    MODEL.mkdir(parents=True)
+    shutil.copy(EQUIPMENT / "models/qwen3-1.7b.json", MODEL / "config.json")
+    subprocess.run([STUB / "python", EQUIPMENT / "sparse_model.py", MODEL], check=True)
+    with open(MODEL / "model.safetensors", "r+b") as weights:
+        start, end = 8 + int.from_bytes(weights.read(8), "little"), weights.seek(0, os.SEEK_END)
+        # In bf16 these are numbers between -0.03 and 0.03.
+        block = bytearray(random.Random(0).randbytes(1_000_002))
+        block[1::2] = bytes(0x3C | byte & 0x80 for byte in block[1::2])
+        for offset in range(weights.seek(start), end, len(block)):
+            weights.write(block[: end - offset])
+    for name in ("tokenizer.json", "tokenizer_config.json"):
+        shutil.copy(pathlib.Path(os.environ["STARLING_TEST_QWEN3"]) / name, MODEL)
+    shutil.copy(pathlib.Path(os.environ["STARLING_TEST_TRL_TEMPLATES"]) / "qwen3.jinja", MODEL / "chat_template.jinja")
+    for name, text in {"uv": UV, "python": PYTHON}.items():
+        (ROOT / name).write_text(text)
+        (ROOT / name).chmod(0o700)
+
+
+def replaced(text, old, new):
+    assert text.count(old) == 1, old
+    return text.replace(old, new)
+
+
+class FirstGpu(unittest.TestCase):
+    def run_script(self, mib, capability, script=SCRIPT):
+        """Returns what the script has printed, and the stub's events by their kind."""
+        data = ROOT / str(capability)
+        self.addCleanup(shutil.rmtree, data)
+        (data / "engine").mkdir(parents=True)
+        (STUB / "engine/home").mkdir(parents=True, exist_ok=True)
+        shutil.rmtree(STUB / "engine/home/sample-limits", ignore_errors=True)
+        (data / "engine/home").symlink_to(STUB / "engine/home")
+        card = {"MIB": mib, "CAPABILITY": capability, "LOG": data / "events", "USERS": data / "users"}
+        environment = {**os.environ, "STARLING_DATA": str(data), "LD_LIBRARY_PATH": str(STUB / "lib"), "PATH": f"{ROOT}:{os.environ['PATH']}"}
+        environment.update({f"CUDA_STUB_{key}": str(value) for key, value in card.items()})
+        script = replaced(replaced(script, "steps=50", "steps=2"), "reward=correct", "reward=[correct, noise]")
+        script = replaced(script, 'job.export("trained", adapter=True)', f'job.export("{data}/trained", adapter=True, base=False)')
+        with subprocess.Popen(
+            [sys.executable, "-c", BEFORE + script], cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+        ) as process:
+            told = "".join(print(line, end="", flush=True) or line for line in process.stdout)
+        log = (data / "node.log").read_text()
+        print(*re.findall(r"(?:starting vLLM|starting PyTorch|PyTorch trains on).*", log), sep="\n")
+        self.assertEqual(process.returncode, 0, log[-6000:])
+        self.assertNotRegex(log, "started once more|has failed|the trainer fails|run out of memory")
+        self.assertRegex(told, r"(?s)is NOT USED.*starling\.install_engines\(\).*with vLLM and PyTorch\n.*the job fits.*step 2/2, reward")
+        self.assertNotRegex(told, "reasons before|does not read|left out")
+        self.assertTrue((data / "trained/adapter_model.safetensors").is_file())
+        events = {}
+        for line in (data / "events").read_text().splitlines():
+            ((kind, fields),) = json.loads(line).items()
+            events.setdefault(kind, []).append(fields)
+        return told, events
+
+    def test_24_gb_hold_both_engines_and_a_whole_step(self):
+        # An evaluation has 128 episodes too, and must not pass for a step.
+        _, events = self.run_script(24564, 89, replaced(SCRIPT, '"samples": 128', '"samples": 8'))
+        most = max(step["requests"] for step in events["decoded"])
+        print(f"{most} requests at once, {len(events['trained'])} passes, {len(events.get('offloaded', ()))} offloads")
+        self.assertGreaterEqual(most, 128)
+        self.assertNotIn("offloaded", events)
+
+    def test_16_gb_without_bf16_train_the_sample_that_the_doctor_promises(self):
+        script = replaced(replaced(SCRIPT, '"samples": 128', '"samples": 8'), "\nstarling.install_engines()\n", LONG_SAMPLE)
+        told, events = self.run_script(15360, 75, script + TRAIN_LONG_SAMPLE)
+        promised, last = int(re.search(r"promised (\d+)", told)[1]), events["trained"][-1]
+        print(last)
+        # The last token predicts nothing, so it is not computed.
+        self.assertEqual(last["tokens"], promised - 1)
+        self.assertEqual({it["attention"] for it in events["trained"]}, {"EFFICIENT_ATTENTION"})
+
+
+if __name__ == "__main__":
+    unittest.main()
