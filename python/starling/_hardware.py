@@ -57,7 +57,7 @@ def describe(node: Node) -> None:
         call = "starling.install_engines()" if node.data == data_directory(None) else f"starling.install_engines(data={str(node.data)!r})"
         remedy = f"vLLM cannot use it: {gpu['obstacle']}" if gpu["obstacle"] else f"To train on it with vLLM and PyTorch, first call {call}"
         if gpu["is_unused"]:
-            warn(f"this machine's {gpu['name']} is NOT USED, and the job will train on the CPU.", remedy)
+            warn(f"this machine's {gpu['name']} is NOT USED, so it trains on the CPU.", remedy)
         else:
             notify(f"the built-in engine is slow on this machine's {gpu['name']}. {remedy}")
     elif status["gpu_unused"]:

@@ -86,10 +86,12 @@ class Job:
                 caller.serve(_LOOK_EVERY_S)
                 entry = self._entry(evaluations=False, pause=caller.serve)
         finally:
-            if episodes is not None:
-                episodes.close()
-            if progress is not None:
-                progress.close(0 if entry["end"] is None else entry["steps"])
+            try:
+                if episodes is not None:
+                    episodes.close()
+            finally:
+                if progress is not None:
+                    progress.close(0 if entry["end"] is None else entry["steps"])
             if any(self.retries.values()):
                 notify("retries so far: {error} after an error, and {timeout} after a timeout".format(**self.retries))
             if entry["end"] is None and not self._is_stopped:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import dataclasses
 import json
 import keyword
+import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -72,10 +73,14 @@ class Loop:
         """It makes the first object of each environment's class."""
         if not self.tools and self.environment_factory is None:
             if self.max_tool_calling_iterations is not None or self.tool_timeout is not None:
-                raise TypeError("with `max_tool_calling_iterations` or `tool_timeout`, expected `tools` or `environment_factory`, got neither")
+                raise TypeError(
+                    "with `max_tool_calling_iterations` or `tool_timeout`, expected `tools` or `environment_factory`, got neither"
+                )
             return None
         if self.has_agent:
-            raise TypeError("expected `tools` and `environment_factory` without `agent` or `environment`; an agent calls `episode.use_tools`")
+            raise TypeError(
+                "expected `tools` and `environment_factory` without `agent` or `environment`; an agent calls `episode.use_tools`"
+            )
         limits = (self.max_tool_calling_iterations, self.tool_timeout, self.concurrency or CALLS_DEFAULT)
         return ToolUse(self.tools or [], self.environment_factory, *limits)
 
@@ -107,7 +112,7 @@ class Loop:
             # JSON has no infinity, and no limit means the same.
             **{name: None if isinstance(value, float) and value == float("inf") else value for name, value in numbers.items()},
             "reward_weights": None if self.reward_weights is None else [float(weight) for weight in self.reward_weights],
-            "concurrency": None if self.concurrency is None else int(self.concurrency),
+            "concurrency": None if self.concurrency is None else int(min(self.concurrency, sys.maxsize)),
             "chat_template_kwargs": _json_object("chat_template_kwargs", self.chat_template_kwargs),
             "generation_kwargs": self._generation_kwargs(),
             "functions": {name: _names(getattr(self, name)) for name in _FUNCTIONS if getattr(self, name) is not None},

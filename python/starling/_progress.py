@@ -1,10 +1,11 @@
-"""Follows a job for a script's display, and tells what `starling job watch` and `starling status` tell: waits, and steps that went wrong."""
+"""Follows a job for a script's display, and tells of its waits and of steps that went wrong."""
 
 from __future__ import annotations
 
 import collections
 import contextlib
 import math
+import sys
 import threading
 import time
 from collections.abc import Sequence
@@ -38,7 +39,9 @@ class Progress:
         self._node, self._entry, self._examples = node, entry, examples
         self._told_steps = max(told_steps, entry["steps"] - _RECENT_STEPS)
         self._steps, self._view = StepReader(), View(entry["name"], entry["of"])
-        self._display: Display = _notebook.Panel(self._view) if _notebook.is_in_kernel() else _terminal.Bar() if _terminal.is_free() else Lines()
+        self._display: Display = (
+            _notebook.Panel(self._view) if _notebook.is_in_kernel() else _terminal.Bar() if _terminal.is_free() else Lines()
+        )
         self._seconds: collections.deque[float] = collections.deque(maxlen=_RECENT_STEPS)
         self._waits: dict[str, float] = {}
         self._closed, self._is_display_closed = threading.Event(), False
@@ -50,8 +53,11 @@ class Progress:
     def close(self, committed: int = 0) -> None:
         """Reports the last steps. `committed` is their number if the job is over; otherwise a slow node must not delay a Ctrl-C."""
         self._closed.set()
-        self._thread.join(None if committed else _STEPS_EVERY_S)
+        # The interpreter's exit may have frozen the thread while it held a lock.
+        if sys.is_finalizing():
+            return
         try:
+            self._thread.join(None if committed else _STEPS_EVERY_S)
             if not self._thread.is_alive():
                 with contextlib.suppress(Refused):
                     self._read_steps(committed)
@@ -87,7 +93,8 @@ class Progress:
         return self._node.request(f"/starling/v1/{route}", timeout_s=_ANSWER_TIME_MAX_S)
 
     def _read_job(self) -> dict[str, Any]:
-        job = next((job for job in self._get("jobs")["jobs"] if job["job"] == self._entry["job"] and "submitted" in job), {})
+        jobs = self._get("jobs")["jobs"]
+        job: dict[str, Any] = next((job for job in jobs if job["job"] == self._entry["job"] and "submitted" in job), {})
         if job:
             self._view.evaluations = evaluations_of(job)
         return job

@@ -91,7 +91,9 @@ class Rewards:
         if self._samples_whole_steps and episodes > self._concurrency:
             most = max(self._concurrency, min(_SAMPLED_DEFAULT_MAX, _open_files_max() // 3))
             if episodes > most:
-                self._notices.add(f"{most} of a step's {episodes} completions are sampled at once; for more, raise `ulimit -n` and `concurrency`")
+                self._notices.add(
+                    f"{most} of a step's {episodes} completions are sampled at once; for more, raise `ulimit -n` and `concurrency`"
+                )
             self._limit_sampling(min(episodes, most))
 
     def _limit_sampling(self, completions: int) -> None:

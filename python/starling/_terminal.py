@@ -94,9 +94,11 @@ class _Above:
 
     def __init__(self, bar: Bar, stream: TextIO) -> None:
         self._bar, self.stream = bar, stream
+        self._pid = os.getpid()
 
     def write(self, text: str) -> int:
-        return self._bar.write_above(self.stream, text)
+        # A forked child may have inherited the bar's lock from a thread that it does not have.
+        return self._bar.write_above(self.stream, text) if os.getpid() == self._pid else self.stream.write(text)
 
     def writelines(self, lines: Iterable[str]) -> None:
         self.write("".join(lines))

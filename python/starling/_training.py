@@ -260,7 +260,10 @@ def attach(
         if len(found) == 1:
             if script := found[0].get("script"):
                 loop = loop.resuming(script, set(given))
-            return Job(node, found[0]["job"], loop.solver(loop.tool_use()), loop.policy())
+            solver = loop.solver(loop.tool_use())
+            if solver is not None and found[0]["end"] is None:
+                describe(node)
+            return Job(node, found[0]["job"], solver, loop.policy())
         if found or time.monotonic() > deadline:
             known = ", ".join(f"{entry['name']} ({entry['job'][:8]})" for entry in jobs[-10:]) or "none"
             raise Error(f"job: expected the name or id of one job on {node.data}, got {job!r}; the newest jobs are: {known}")

@@ -1,6 +1,7 @@
 """The script of docs/getting-started/first-gpu.md on the CUDA stub. It runs with the Python of this test, which needs the wheel.
 
-STARLING_TEST_CUDA_STUB names the stub, STARLING_TEST_QWEN3 a folder with Qwen3's tokenizer, and STARLING_TEST_TRL_TEMPLATES has its template.
+STARLING_TEST_CUDA_STUB names the stub, STARLING_TEST_QWEN3 a folder with Qwen3's tokenizer,
+and STARLING_TEST_TRL_TEMPLATES has its template.
 """
 
 import json
@@ -45,8 +46,9 @@ def noise(completions, **row):
     return [random.random() for _ in completions]
 """
 LONG_SAMPLE = """
-import subprocess, sys
-open("job.toml", "w").write("name = 'j'\\nsteps = 1\\ntasks = 'callers'\\ntrainer.lora.rank = 16\\nmodel = { name = 'm', path = 'Qwen/Qwen3-1.7B' }")
+import json, pathlib, subprocess, sys
+job = {"name": "j", "steps": 1, "tasks": "callers", "trainer": {"lora": {"rank": 16}}, "model": {"name": "m", "path": "Qwen/Qwen3-1.7B"}}
+pathlib.Path("job.toml").write_text(json.dumps(job))
 doctor = [sys.executable, "-m", "starling", "doctor", "job.toml", "--verbose", "--json", "--role", "server"]
 starling.install_engines()
 said = subprocess.run(doctor, capture_output=True, text=True).stdout
@@ -93,7 +95,12 @@ class FirstGpu(unittest.TestCase):
         shutil.rmtree(STUB / "engine/home/sample-limits", ignore_errors=True)
         (data / "engine/home").symlink_to(STUB / "engine/home")
         card = {"MIB": mib, "CAPABILITY": capability, "LOG": data / "events", "USERS": data / "users"}
-        environment = {**os.environ, "STARLING_DATA": str(data), "LD_LIBRARY_PATH": str(STUB / "lib"), "PATH": f"{ROOT}:{os.environ['PATH']}"}
+        environment = {
+            **os.environ,
+            "STARLING_DATA": str(data),
+            "LD_LIBRARY_PATH": str(STUB / "lib"),
+            "PATH": f"{ROOT}:{os.environ['PATH']}",
+        }
         environment.update({f"CUDA_STUB_{key}": str(value) for key, value in card.items()})
         script = replaced(replaced(script, "steps=50", "steps=2"), "reward=correct", "reward=[correct, noise]")
         script = replaced(script, 'job.export("trained", adapter=True)', f'job.export("{data}/trained", adapter=True, base=False)')

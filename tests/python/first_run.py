@@ -100,7 +100,9 @@ class Requests(Case):
         for name, loop in LOOPS.items():
             with self.subTest(name), recorded_requests() as bodies:
                 job = self.train(model=model, tasks=TASKS, heldout=TASKS, evaluate={"at_end": True, "samples": 1}, **loop, **keys).wait()
-                sent = {json.dumps([body[key] for key in ("chat_template_kwargs", "min_p", "repetition_penalty", "stop")]) for body in bodies}
+                sent = {
+                    json.dumps([body[key] for key in ("chat_template_kwargs", "min_p", "repetition_penalty", "stop")]) for body in bodies
+                }
                 self.assertEqual((sent, len(job.evaluations)), ({json.dumps([OFF, 0.2, 2, ["x"]])}, 1))
                 text, tokens = previewed(model=model, tasks=TASKS, **loop, **keys)
                 self.assertTrue(text.endswith("assistant\n<think>\n\n</think>\n\n"), text)
@@ -212,7 +214,10 @@ class Attaching(Case):
         with steered(), recorded_requests() as bodies:
             (step,) = starling.attach(job, reward=[other, constant], tools=[look])
         self.assertEqual((step.reward, step.metrics["metrics/tools/calls"], step.ends), (7, 1, {"max_turns": 4}))
-        self.assertEqual({(json.dumps(body["chat_template_kwargs"]), body["min_p"]) for body in bodies}, {(json.dumps(values["chat_template_kwargs"]), 0.1)})
+        self.assertEqual(
+            {(json.dumps(body["chat_template_kwargs"]), body["min_p"]) for body in bodies},
+            {(json.dumps(values["chat_template_kwargs"]), 0.1)},
+        )
 
 
 class Hardware(Case):
@@ -237,7 +242,9 @@ class Hardware(Case):
         with self.beside_card(12040):
             with self.assertRaisesRegex(starling.Error, "nothing is installed.*CUDA 12.4.*container.*--engine-python"):
                 starling.install_engines(data=self.out / "node")
-            refused = subprocess.run(["starling", "--data", self.out / "node", "engine", "install"], capture_output=True, text=True, check=False)
+            refused = subprocess.run(
+                ["starling", "--data", self.out / "node", "engine", "install"], capture_output=True, text=True, check=False
+            )
             self.assertRegex(refused.stderr, "without --force: NVIDIA's driver is too old")
             self.assertEqual((refused.returncode, list((self.out / "node/engine").iterdir())), (1, []))
             self.train(tasks=ROWS, reward=correct, data=self.out / "node", node_options=["--no-port-mapping"]).stop()
@@ -285,7 +292,8 @@ SCRIPT = """
 import logging, sys
 from journey import NODE, ROWS, correct, starling
 logging.basicConfig(format="%(message)s")
-job = starling.train(model="starling-byte", name="a\\x1b[2Jb", tasks=ROWS, reward=correct, steps=3, groups_per_step=2, sampling={"max_tokens": 5}, **NODE)
+small = {"steps": 3, "groups_per_step": 2, "sampling": {"max_tokens": 5}}
+job = starling.train(model="starling-byte", name="a\\x1b[2Jb", tasks=ROWS, reward=correct, **small, **NODE)
 for step in job:
     print("mine", step.number, end="", flush=True)
     __import__("time").sleep(1.2)
@@ -306,7 +314,9 @@ class Displays(Case):
         own, terminal = pty.openpty()
         fcntl.ioctl(terminal, termios.TIOCSWINSZ, struct.pack("HHHH", 24, 80, 0, 0))
         environment = {**os.environ, "TERM": "xterm", "PYTHONIOENCODING": "utf-8"}
-        with subprocess.Popen([sys.executable, "-c", SCRIPT], stdout=terminal, stderr=terminal, cwd=REPOSITORY / "tests/python", env=environment) as script:
+        with subprocess.Popen(
+            [sys.executable, "-c", SCRIPT], stdout=terminal, stderr=terminal, cwd=REPOSITORY / "tests/python", env=environment
+        ) as script:
             os.close(terminal)
             written = b""
             with open(own, "rb", buffering=0) as output, contextlib.suppress(OSError):

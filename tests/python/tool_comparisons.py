@@ -98,7 +98,9 @@ class Tools(Case):
                 own = keys if name in others else {**keys, "reward": constant}
                 sizes = {"num_generations": 2, "per_device_train_batch_size": 2, "max_completion_length": 2048}
                 config = trl.GRPOConfig(str(self.out / "trl"), use_cpu=True, bf16=False, report_to=[], **sizes, **variables)
-                trainer = ScriptedTrainer(str(model), constant, config, datasets.Dataset.from_list(ROWS), **({} if name in others else keys))
+                trainer = ScriptedTrainer(
+                    str(model), constant, config, datasets.Dataset.from_list(ROWS), **({} if name in others else keys)
+                )
                 trainer.prompts = set()
                 trainer.model.train()
                 batch = trainer._generate_and_score_completions(copy.deepcopy(ROWS) + copy.deepcopy(ROWS))

@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::net::{IpAddr, SocketAddr};
 
 /// Fields with texts of episodes, output of agents, and addresses.
-const HIDDEN: [&str; 14] = [
+const HIDDEN: [&str; 15] = [
     "address",
     "addresses",
     "cause",
@@ -18,6 +18,7 @@ const HIDDEN: [&str; 14] = [
     "newest_failure",
     "output",
     "relay",
+    "script",
     "texts",
     "timelines",
     "tokens",

@@ -3,8 +3,7 @@
 use crate::error::AdminError;
 use starling_gateway::supervised::RequestDefaults;
 use starling_gateway::text::ChatFormat;
-use starling_job::job_file::SamplingTable;
-use starling_protocol::job::JobSpec;
+use starling_protocol::job::{JobSpec, Sampling};
 
 pub(super) fn defaults(spec: &JobSpec) -> RequestDefaults {
     spec.script.as_ref().map_or_else(RequestDefaults::default, |script| RequestDefaults {
@@ -21,7 +20,7 @@ pub(super) fn check(spec: &JobSpec) -> Result<(), AdminError> {
 
 /// Renders the chat template, and so blocks.
 pub(super) fn warnings(format: &ChatFormat, spec: &JobSpec) -> Vec<String> {
-    let (defaults, usual) = (defaults(spec), SamplingTable::default().max_tokens);
+    let (defaults, usual) = (defaults(spec), Sampling::default().max_tokens);
     let unread = |name| format!("chat_template_kwargs: the model's chat template does not read {name:?}");
     let mut warnings: Vec<String> = defaults.unread(format).into_iter().map(unread).collect();
     let mut samplings = spec.tasks.iter().map(|set| set.own.sampling.unwrap_or(spec.sampling));
