@@ -65,7 +65,7 @@ def describe(node: Node) -> None:
 
 
 def _command(node: Node, subcommand: str) -> str:
-    path = program()
+    path = os.path.normpath(program())
     return shlex.join(["starling" if shutil.which("starling") == path else path, "--data", str(node.data), subcommand])
 
 
@@ -77,8 +77,10 @@ def tell_fit(fit: Mapping[str, Any], arguments: Mapping[str, Any]) -> None:
         outlook = "It waits for a larger server" if not fit["other_servers"] else "It needs another server of the mesh that has room"
         fixes = [f"    {_as_arguments(fix, arguments)}" for fix in fit["shortage"]["fixes"]]
         advice = "To train here, call `starling.train` again with" + (" one of these:" if len(fixes) > 1 else ":")
-        problem = f"the job does NOT FIT this machine: {fit['shortage']['problem']}."
-        warn(problem, f"{outlook}. {advice if fixes else 'To train here, choose a smaller model.'}", *fixes)
+        if fixes:
+            warn(f"the job does NOT FIT this machine: {fit['shortage']['problem']}.", f"{outlook}. {advice}", *fixes)
+        else:
+            warn(f"the job does NOT FIT this machine: {fit['shortage']['text']}.", f"{outlook}.")
 
 
 def waits_for_server(shortage: Mapping[str, Any]) -> str:

@@ -195,7 +195,7 @@ class Attaching(Case):
             return [10.0] * len(completions)
 
         node = {**NODE, "data": self.out / "node"}
-        model = write_model(self.out / "model", [call("look", place="here")] * 3, REASONING)
+        model = write_model(self.out / "model", [call("look", place=place) for place in "abc"], REASONING)
         schema = {"type": "json_schema", "json_schema": {"name": "n", "schema": {"const": None}}}
         values = {"reward_weights": [2, 0.5], "max_tool_calling_iterations": 1, "chat_template_kwargs": {**OFF, "mood": None}, "min_p": 0.1}
         job = self.train(model=model, tasks=TASKS, tools=[look], reward=[constant, other], **values, **node)
@@ -277,7 +277,7 @@ class Hardware(Case):
 
         keys = {"tasks": ROWS, "reward": correct, "data": self.out, "node_options": [*NODE["node_options"], "--cache-memory=65536GiB"]}
         jobs = [self.train(**keys)]
-        self.assert_told(r"(?s)NOT FIT.*It waits for a larger server.*\n    node_options=\[.*'--cache-memory=\d+MiB'\]")
+        self.assert_told("NOT FIT this machine: training takes 65536.0 GiB.*\nIt waits for a larger server")
         thread = threading.Thread(target=stop_once_told)
         with mock.patch.object(_view, "_REPEAT_AFTER_S", 1), mock.patch.object(_view, "_NEWS_AFTER_S", 0):
             thread.start()
