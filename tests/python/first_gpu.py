@@ -45,17 +45,12 @@ def noise(completions, **row):
     "The stub always draws the same token, and equal rewards would train nothing."
     return [random.random() for _ in completions]
 """
+# `doctor` prints the plan's estimate, as the node's log does, until the trainer has measured its limit.
 LONG_SAMPLE = """
-import json, pathlib, subprocess, sys
-job = {"name": "j", "steps": 1, "tasks": "callers", "trainer": {"lora": {"rank": 16}}, "model": {"name": "m", "path": "Qwen/Qwen3-1.7B"}}
-pathlib.Path("job.toml").write_text(json.dumps(job))
-doctor = [sys.executable, "-m", "starling", "doctor", "job.toml", "--verbose", "--json", "--role", "server"]
-starling.install_engines()
-said = subprocess.run(doctor, capture_output=True, text=True).stdout
-promised = int(re.search(r"samples of up to (\\d+) tokens; that is an estimate", said)[1])
-print("promised", promised, re.search(r"vLLM takes.*?estimate", said)[0], flush=True)
-"""
-TRAIN_LONG_SAMPLE = """
+import os
+log = open(os.environ["STARLING_DATA"] + "/node.log").read()
+estimated, promised = (int(re.search(start + r".*?samples of up to (\\d+)", log)[1]) for start in ("starting PyTorch", "PyTorch trains on"))
+print("estimated", estimated, "promised", promised, flush=True)
 row = {"prompt": "a", "completion": " a" * (promised - 2)}
 starling.train(model=job.model, transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
 """
@@ -130,12 +125,14 @@ class FirstGpu(unittest.TestCase):
         self.assertNotIn("offloaded", events)
 
     def test_16_gb_without_bf16_train_the_sample_that_the_doctor_promises(self):
-        script = replaced(replaced(SCRIPT, '"samples": 128', '"samples": 8'), "\nstarling.install_engines()\n", LONG_SAMPLE)
-        told, events = self.run_script(15360, 75, script + TRAIN_LONG_SAMPLE)
-        promised, last = int(re.search(r"promised (\d+)", told)[1]), events["trained"][-1]
+        script = replaced(SCRIPT, '"samples": 128},', '"samples": 8}, sampling={"max_tokens": 16},')
+        told, events = self.run_script(15360, 75, script + LONG_SAMPLE)
+        estimated, promised = map(int, re.search(r"estimated (\d+) promised (\d+)", told).groups())
+        last = events["trained"][-1]
         print(last)
         # The last token predicts nothing, so it is not computed.
         self.assertEqual(last["tokens"], promised - 1)
+        self.assertTrue(0.8 <= estimated / promised <= 1, (estimated, promised))
         self.assertEqual({it["attention"] for it in events["trained"]}, {"EFFICIENT_ATTENTION"})
 
 
