@@ -19,6 +19,7 @@ const HIDDEN: [&str; 15] = [
     "output",
     "public_addresses",
     "relay",
+    "script",
     "texts",
     "timelines",
     "tokens",
