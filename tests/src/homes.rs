@@ -85,8 +85,7 @@ impl Network {
     pub fn forward(&self, i: usize, outside: u16, inside: u16) -> anyhow::Result<()> {
         let rules = format!(
             "table ip home {{\nchain forwarded {{ type nat hook prerouting priority -100;\n\
-             ip daddr {} tcp dport {outside} dnat to {}:{inside}\n}}\n}}\n",
-            self.outside(i),
+             iifname wan tcp dport {outside} dnat to {}:{inside}\n}}\n}}\n",
             self.spaces[i].address
         );
         run("ip", &["netns", "exec", &self.name_of(&format!("router{}", i + 1)), "nft", "-f", "-"], &rules)
@@ -99,6 +98,12 @@ impl Network {
     pub fn move_home(&self, i: usize, address: Ipv4Addr) -> anyhow::Result<()> {
         let router = self.name_of(&format!("router{}", i + 1));
         run("ip", &["-n", &router, "addr", "flush", "dev", "wan"], "")?;
+        // The neighbours' ARP caches still lead here.
+        let rules = format!(
+            "table ip home {{\nchain moved {{ type filter hook prerouting priority -300;\nip daddr {} drop\n}}\n}}\n",
+            self.outside(i)
+        );
+        run("ip", &["netns", "exec", &router, "nft", "-f", "-"], &rules)?;
         set_address(&router, "wan", address)
     }
 

@@ -20,7 +20,7 @@ pub struct RolloutGroup {
     pub id: GroupId,
     /// The task that all rollouts of the group ran.
     pub task: TaskRef,
-    /// `group_size` rollouts, in the order of their leases; more or fewer of a caller's task.
+    /// `group_size` rollouts, in the order of their seeds; more or fewer of a caller's task.
     pub rollouts: Vec<AcceptedRollout>,
     /// One per rollout; `None` when the rewards are all equal, so that the group has no gradient.
     pub advantages: Option<Vec<Credit>>,
@@ -96,7 +96,7 @@ impl Ledger {
             // Ids differ between two runs of a job, and the order in which gradients are summed must not.
             let all: Vec<&AcceptedRollout> = group.rollouts.values().collect();
             let mut order: Vec<usize> = (0..all.len()).collect();
-            order.sort_by_key(|at| all[*at].rollout.attempt);
+            order.sort_by_key(|at| all[*at].rollout.lease_seed);
             let rollouts = order.iter().map(|at| all[*at].clone()).collect();
             let advantages = advantages.map(|credits| order.iter().map(|at| credits[*at].clone()).collect());
             RolloutGroup { id, task: group.task.clone(), rollouts, advantages }

@@ -101,7 +101,8 @@ fn an_overflow_trains_with_the_lowest_reward_of_its_group_which_the_step_logs() 
         scored.rollout.reward = other;
         ledger.handle_rollout(cut_off.clone());
         ledger.handle_rollout(scored);
-        assert_eq!(ledger.take_batch().unwrap().groups[0].rollouts[0].rollout.score(), Some(-2.0));
+        let trained = ledger.take_batch().unwrap().groups.remove(0).rollouts;
+        assert_eq!(trained.iter().find(|it| it.id == cut_off.id).unwrap().rollout.score(), Some(-2.0));
         let (lowest_rewards, limit_rewards) =
             (ledger.lowest_rewards_of_batch().clone(), ledger.limit_rewards_of_batch());
         let logged = StepMetrics { lowest_rewards, limit_rewards, ..StepMetrics::default() };
