@@ -27,6 +27,8 @@ _ANSWER_TIME_MAX_S = 5
 # Shorter waits are a part of every start.
 _WAIT_TOLD_AFTER_S = 4
 _USUAL_WAITS = ("quota_full", "no_job", "no_model")
+# While a model loads, which takes vLLM minutes, the remedies of these would mislead.
+_WAITS_FOR_LOADING = ("no_server", "trainer")
 # The remaining time is estimated from so many steps, and a script that attaches hears of so many.
 _RECENT_STEPS = 20
 
@@ -108,11 +110,11 @@ class Progress:
         if job.get("shortage"):
             self._view.wait = waits_for_server(job["shortage"])
             return
-        waits = self._tell_waits(status["waits"])
+        loading = [loading["text"] for loading in status["loading"]]
+        waits = self._tell_waits([wait for wait in status["waits"] if not (loading and wait["reason"] in _WAITS_FOR_LOADING)])
         model = self._get(f"models/{self._entry['model']}?at_leader=true")
         activity = (model.get("at_leader") or model).get("activity") or {}
         self._view.activity = str(activity.get("doing") or model.get("wait") or "")
-        loading = [loading["text"] for loading in status["loading"]]
         self._view.wait = "; ".join(filter(None, [*loading, model.get("at_leader_error"), *waits]))
 
     def _records_after(self, version: int) -> list[StepRecord]:
