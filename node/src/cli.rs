@@ -283,11 +283,8 @@ pub enum EngineCommand {
         /// one on the PATH.
         #[arg(long, value_name = "PATH")]
         python: Option<PathBuf>,
-        /// Install vLLM although NVIDIA's driver is too old for it, as for an image that will run elsewhere.
-        #[arg(long)]
-        force: bool,
         /// Install nothing, and fail, unless vLLM can run on a GPU of this machine.
-        #[arg(long, conflicts_with = "force")]
+        #[arg(long)]
         require_gpu: bool,
     },
     /// Show the versions of the engines, the GPUs, and the largest models that each GPU can serve and train.

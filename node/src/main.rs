@@ -167,8 +167,8 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
             node::pause(&client()?, length.context("--for").map_err(BadInput::wrap)?, json).await?;
         }
         Command::Node(NodeCommand::Resume) => node::resume(&client()?, json).await?,
-        Command::Engine(EngineCommand::Install { engine, from, python, force, require_gpu }) => {
-            let options = engine::VllmOptions { python: python.as_deref(), force, require_gpu };
+        Command::Engine(EngineCommand::Install { engine, from, python, require_gpu }) => {
+            let options = engine::VllmOptions { python: python.as_deref(), require_gpu };
             tokio::task::block_in_place(|| engine::install(&data()?, engine.parse()?, from, options, json))?;
         }
         Command::Engine(EngineCommand::Status { engine_python }) => {

@@ -242,11 +242,7 @@ class Hardware(Case):
         with self.beside_card(12040):
             with self.assertRaisesRegex(starling.Error, "nothing is installed.*CUDA 12.4.*container.*--engine-python"):
                 starling.install_engines(data=self.out / "node")
-            refused = subprocess.run(
-                ["starling", "--data", self.out / "node", "engine", "install"], capture_output=True, text=True, check=False
-            )
-            self.assertRegex(refused.stderr, "without --force: NVIDIA's driver is too old")
-            self.assertEqual((refused.returncode, list((self.out / "node/engine").iterdir())), (1, []))
+            self.assertEqual(list((self.out / "node/engine").iterdir()), [])
             self.train(tasks=ROWS, reward=correct, data=self.out / "node", node_options=["--no-port-mapping"]).stop()
         self.assert_told("NOT USED.*\nvLLM cannot use it: NVIDIA's driver is too old")
 

@@ -7,8 +7,8 @@ use starling_api::terminal::{Passing, Terminal};
 use starling_api::units::harmless;
 use starling_api::{BadInput, print};
 use starling_external::{
-    Capacity, Devices, Driver, EngineChoice, Environment, Gpu, Installer, Placement, Progress, Python, SetupError,
-    Survey, Versions, check_private, is_installed, pinned_gpus, run_remote_rank,
+    Capacity, Devices, Driver, EngineChoice, Environment, Gpu, Installer, Placement, Progress, Python, Survey,
+    Versions, check_private, is_installed, pinned_gpus, run_remote_rank,
 };
 use starling_llama::{BUILD, Runtime, Source};
 use starling_protocol::job::WeightDtype;
@@ -19,14 +19,13 @@ use std::path::Path;
 #[derive(Clone, Copy, Debug)]
 pub struct VllmOptions<'a> {
     pub python: Option<&'a Path>,
-    pub force: bool,
     pub require_gpu: bool,
 }
 
 /// `engine install`. Blocks.
 ///
 /// # Errors
-/// When the installation or its self-test fails, or the driver is too old. By default a missing GPU is only reported.
+/// When the installation or its self-test fails. By default a missing GPU or an old driver is only reported.
 pub fn install(
     data: &DataDir,
     engine: EngineChoice,
@@ -59,7 +58,7 @@ fn show_llama_cpp(library: &Path, json: bool) -> anyhow::Result<()> {
 }
 
 fn install_vllm(data: &DataDir, options: VllmOptions<'_>, json: bool) -> anyhow::Result<()> {
-    let VllmOptions { python, force, require_gpu } = options;
+    let VllmOptions { python, require_gpu } = options;
     starling_machine::Capability::Vllm.check()?;
     let (engine_directory, driver) = (&data.engine(), &Driver::find());
     // The directory may be a link to another disk.
@@ -70,7 +69,6 @@ fn install_vllm(data: &DataDir, options: VllmOptions<'_>, json: bool) -> anyhow:
     match pinned_gpus(driver) {
         Ok(_) => {}
         Err(why) if require_gpu => bail!("nothing is installed, because vLLM cannot run on this machine: {why}"),
-        Err(why @ SetupError::OldDriver { .. }) if !force => bail!("nothing is installed without --force: {why}"),
         Err(why) => eprintln!("Installing although vLLM cannot run on this machine: {why}"),
     }
     let (terminal, mut passing) = (Terminal::of_stderr(), Passing::default());
