@@ -98,8 +98,8 @@ def _as_arguments(fix: Mapping[str, Any], arguments: Mapping[str, Any]) -> str:
             own = {"path": os.fspath(own)}
         written.append(f"{name}={ {**own, **table}!r}")
     if "model" in fix["keys"]:
-        remarks.append("with another `data`, as this node keeps the unquantized model in memory")
+        remarks.append("also pass a new directory as `data=`, because this node keeps the unquantized model in memory")
     if fix["node_options"]:
         written.append(f"node_options={[*arguments.get('node_options', ()), *fix['node_options']]!r}")
-        remarks.append("once the node has ended")
+        remarks.append("stop the node first")
     return ", ".join(written) + (f"  # {', and '.join(remarks)}" if remarks else "") if written else f"# {fix['text']}"

@@ -13,8 +13,8 @@ use std::time::Duration;
 
 /// What helps a node that nobody outside reaches.
 pub const WHAT_HELPS: &str = "forward a port on the router and start the node with --external HOST:PORT, switch on UPnP \
-    on the router, or put an HTTPS tunnel in front of the node. Or join a machine with a public address, which then \
-    relays for the others, and run here the `starling node connect` command that it prints";
+    on the router, or put an HTTPS tunnel in front of the node. Or run `starling join` on a machine with a public \
+    address, which then relays for the others, and on this one run the `starling node connect` command that it prints";
 /// How often a node that reaches nobody checks whether it knows why.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 

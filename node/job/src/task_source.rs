@@ -273,7 +273,7 @@ mod tests {
             train: TaskSource,
         }
         let (source, mut lines) = (toml::from_str::<Set>(&format!("train = {source}"))?.train, Vec::new());
-        source.read(base, dataset::HELDOUT, &mut |bytes| Ok(lines.write_all(bytes)?)).await?;
+        source.read(base, HELDOUT, &mut |bytes| Ok(lines.write_all(bytes)?)).await?;
         Ok(String::from_utf8(lines)?)
     }
 

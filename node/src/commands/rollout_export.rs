@@ -152,7 +152,7 @@ fn cause_in_words(difference: RowDifference) -> &'static str {
         RowDifference::Images => "the episode has images",
         RowDifference::Guessed => "the messages were guessed from the tokens, since the rollout does not keep them",
         RowDifference::CutOff => "a limit or a stop string cut an answer off",
-        RowDifference::Spelling => "the chat template or the tokenizer writes an answer otherwise than the model did",
+        RowDifference::Spelling => "the template or the tokenizer turns an answer into other tokens than were sampled",
         RowDifference::Refused => "fine-tuning refuses or skips it, as it does if the only answer is a broken call",
     }
 }

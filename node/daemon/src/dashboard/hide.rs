@@ -6,7 +6,7 @@ use serde_json::Value;
 use std::net::{IpAddr, SocketAddr};
 
 /// Fields with texts of episodes, output of agents, and addresses.
-const HIDDEN: [&str; 15] = [
+const HIDDEN: [&str; 16] = [
     "address",
     "addresses",
     "cause",

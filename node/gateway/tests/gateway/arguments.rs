@@ -4,7 +4,7 @@ use super::support::{MODEL, Script, calc, user};
 use super::templates::{SPECIALS, format, goldens, own, request};
 use super::tool_calls::{Family, function};
 use serde_json::{Value, json};
-use starling_gateway::supervised::{tokenize, tokenize_prompt};
+use starling_gateway::supervised::{RequestDefaults, tokenize, tokenize_prompt};
 use std::collections::BTreeMap;
 use std::process::Command;
 
@@ -101,7 +101,10 @@ fn results_without_ids_are_matched_with_their_calls_in_order() {
             json!({ "role": "assistant", "tool_calls": [call("f", ids_of_calls[0]), call("g", ids_of_calls[1])] });
         let prompt = json!([user("q"), calls, result("of f", ids_of_results[0]), result("of g", ids_of_results[1])]);
         let row = json!({ "prompt": prompt, "completion": [{ "role": "assistant", "content": "a" }], "tools": calc() });
-        for read in [tokenize(&format, &row.to_string()), tokenize_prompt(&format, &row.to_string(), &[])] {
+        for read in [
+            tokenize(&format, &row.to_string()),
+            tokenize_prompt(&format, &row.to_string(), &[], &RequestDefaults::default()),
+        ] {
             let text = format.decode_all(&read.unwrap().sequences[0].tokens);
             assert!(
                 ["f", "g"].iter().all(|it| text.contains(&format!("response:{it}{{value:<|\"|>of {it}"))),

@@ -337,6 +337,7 @@ async fn carry(
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::links::Lane;
     use crate::{Mesh, MeshConfig};
     use starling_bootstrap::Identity;
     use starling_protocol::Hash;
@@ -351,7 +352,7 @@ mod tests {
         member.add_addresses(relay.local(), &relay.addresses());
         let link = member.shared.connect(relay.local()).await.unwrap();
         relay.shared.connect(member.local()).await.unwrap();
-        let mut opened = member.shared.open(&link, Kind::Relay).await.unwrap();
+        let mut opened = member.shared.open(&link, Kind::Relay, Lane::Main).await.unwrap();
         let request = Hop { kind: HopKind::Reserve.into(), peer: None, reservation: None, status: None };
         message::write(&mut opened.stream, &request).await.unwrap();
         let response: Hop = message::read(&mut opened.stream).await.unwrap();
