@@ -214,7 +214,8 @@ class Episodes:
         if ends[0] is not None:
             self._tell_limit(ends[0], task, cause, type(error).__name__)
         elif is_transient or (is_counted and self._policy.note_error()):
-            (self._retries if is_transient else self._counted).add(f"{task} is retried: {cause}", without_numbers(cause))
+            if not (is_transient and self._is_model_loading()):
+                (self._retries if is_transient else self._counted).add(f"{task} is retried: {cause}", without_numbers(cause))
             self._closed.wait(_PAUSE_AFTER_FAILURE_S)
         else:
             message = f"{task}: {cause}\nThe task is {first['task']!r:.300}"
@@ -230,6 +231,12 @@ class Episodes:
         else:
             notice = f"episodes that reach the limit `{end}` without a reward get `episode.limit_reward`; in {task}, {cause}"
             self._limits.add(notice, f"{end} {kind}")
+
+    def _is_model_loading(self) -> bool:
+        """Requests time out while vLLM starts, which takes minutes. The progress display names that wait."""
+        with contextlib.suppress(Refused):
+            return bool(self._node.request("/starling/v1/status").get("loading"))
+        return False
 
     def _open_state(self, lease: Lease) -> dict[str, Any]:
         """Empty for an episode that another client took over, or that a restart lost. It fails in whatever way the agent's SDK has."""

@@ -108,7 +108,7 @@ class FirstGpu(unittest.TestCase):
         self.assertEqual(process.returncode, 0, log[-6000:])
         self.assertNotRegex(log, "started once more|has failed|the trainer fails|run out of memory")
         self.assertRegex(told, r"(?s)is NOT USED.*starling\.install_engines\(\).*with vLLM and PyTorch\n.*the job fits.*step 2/2, reward")
-        self.assertNotRegex(told, "reasons before|does not read|left out")
+        self.assertNotRegex(told, "reasons before|does not read|left out|is retried")
         self.assertTrue((data / "trained/adapter_model.safetensors").is_file())
         events = {}
         for line in (data / "events").read_text().splitlines():
