@@ -45,12 +45,12 @@ def noise(completions, **row):
     "The stub always draws the same token, and equal rewards would train nothing."
     return [random.random() for _ in completions]
 """
-# `doctor` prints the plan's estimate, as the node's log does, until the trainer has measured its limit.
+# `doctor` promises the plan's estimate. The node's log has that too, and the limit that the trainer has measured.
 LONG_SAMPLE = """
 import os
 log = open(os.environ["STARLING_DATA"] + "/node.log").read()
-estimated, promised = (int(re.search(start + r".*?samples of up to (\\d+)", log)[1]) for start in ("starting PyTorch", "PyTorch trains on"))
-print("estimated", estimated, "promised", promised, flush=True)
+promised, measured = (int(re.search(start + r".*?samples of up to (\\d+)", log)[1]) for start in ("starting PyTorch", "PyTorch trains on"))
+print("promised", promised, "measured", measured, flush=True)
 row = {"prompt": "a", "completion": " a" * (promised - 2)}
 starling.train(model=job.model, transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
 """
@@ -127,12 +127,12 @@ class FirstGpu(unittest.TestCase):
     def test_16_gb_without_bf16_train_the_sample_that_the_doctor_promises(self):
         script = replaced(SCRIPT, '"samples": 128},', '"samples": 8}, sampling={"max_tokens": 16},')
         told, events = self.run_script(15360, 75, script + LONG_SAMPLE)
-        estimated, promised = map(int, re.search(r"estimated (\d+) promised (\d+)", told).groups())
+        promised, measured = map(int, re.search(r"promised (\d+) measured (\d+)", told).groups())
         last = events["trained"][-1]
         print(last)
         # The last token predicts nothing, so it is not computed.
         self.assertEqual(last["tokens"], promised - 1)
-        self.assertLessEqual(estimated, promised)
+        self.assertLessEqual(promised, measured)
         self.assertEqual({it["attention"] for it in events["trained"]}, {"EFFICIENT_ATTENTION"})
 
 
