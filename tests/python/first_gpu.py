@@ -45,14 +45,16 @@ def noise(completions, **row):
     "The stub always draws the same token, and equal rewards would train nothing."
     return [random.random() for _ in completions]
 """
-# `doctor` promises the plan's estimate. The node's log has that too, and the limit that the trainer has measured.
+# `doctor` prints the plan's estimate, as the node's log does, until the trainer has measured its limit.
 LONG_SAMPLE = """
 import os
 log = open(os.environ["STARLING_DATA"] + "/node.log").read()
-promised, measured = (int(re.search(start + r".*?samples of up to (\\d+)", log)[1]) for start in ("starting PyTorch", "PyTorch trains on"))
-print("promised", promised, "measured", measured, flush=True)
+estimated, promised = (int(re.search(start + r".*?samples of up to (\\d+)", log)[1]) for start in ("starting PyTorch", "PyTorch trains on"))
+print("estimated", estimated, "promised", promised, flush=True)
 row = {"prompt": "a", "completion": " a" * (promised - 2)}
-starling.train(model=job.model, transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
+# A second job would first merge the adapters, and so get another plan.
+starling.drop_model(job.model)
+starling.train(model="Qwen/Qwen3-1.7B", transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
 """
 
 
@@ -127,12 +129,12 @@ class FirstGpu(unittest.TestCase):
     def test_16_gb_without_bf16_train_the_sample_that_the_doctor_promises(self):
         script = replaced(SCRIPT, '"samples": 128},', '"samples": 8}, sampling={"max_tokens": 16},')
         told, events = self.run_script(15360, 75, script + LONG_SAMPLE)
-        promised, measured = map(int, re.search(r"promised (\d+) measured (\d+)", told).groups())
+        estimated, promised = map(int, re.search(r"estimated (\d+) promised (\d+)", told).groups())
         last = events["trained"][-1]
         print(last)
         # The last token predicts nothing, so it is not computed.
         self.assertEqual(last["tokens"], promised - 1)
-        self.assertLessEqual(promised, measured)
+        self.assertLessEqual(estimated, promised)
         self.assertEqual({it["attention"] for it in events["trained"]}, {"EFFICIENT_ATTENTION"})
 
 
