@@ -179,6 +179,7 @@ async fn a_server_that_creates_a_model_before_it_reaches_its_inviter_is_admitted
     world.start_as(id(2), Role::Server, ticket(2, 70, 1)).await;
     create(&world, 2, &model()).await;
     world.network.heal_all();
+    assert!(world.network.connect(id(2), id(1)));
     let is_admitted =
         |w: &World| w.core(id(1)).authorization().has(id(2)) && w.core(id(1)).models().get(&model()).is_some();
     world.until("the inviter knows the server's model", 30 * SECOND, is_admitted).await;

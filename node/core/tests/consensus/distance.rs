@@ -22,6 +22,7 @@ fn move_away(world: &World, node: NodeId, round_trip_ms: u64) {
 async fn trains_for_a_minute(world: &World) {
     let ((leader, term), end) = (world.leader().await, Instant::now() + 60 * SECOND);
     let training = async {
+        world.groups(leader).propose(&model(), submit()).await.unwrap();
         while Instant::now() < end {
             world.groups(leader).linearizable_barrier(&model()).await.unwrap();
             let step = next_step(&world.state(leader), term, &[]);
