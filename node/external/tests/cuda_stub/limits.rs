@@ -72,8 +72,11 @@ fn each_plan_passes_the_checks_of_vllm_or_is_refused_beforehand() {
 #[test]
 fn a_larger_card_holds_the_episodes_of_a_step_if_a_smaller_one_does() {
     for (model, Limit { weights_len_bytes, cache, .. }) in recorded() {
-        let step = (64 * (2048_u64.div_ceil(cache.block_tokens) + cache.spare_blocks - 1) + 1) * cache.block_bytes;
-        for may_train in [false, true] {
+        let step_of = |episodes: u64, tokens: u64| {
+            (episodes * (tokens.div_ceil(cache.block_tokens) + cache.spare_blocks - 1) + 1) * cache.block_bytes
+        };
+        // A card that also trains gives up the cache for a step of agents if it can then keep both engines loaded.
+        for (may_train, step) in [(false, step_of(64, 2048)), (true, step_of(128, 256 + 32))] {
             let bytes = |gb| {
                 plan(&model, weights_len_bytes, gb, None, may_train).map_or(0, |plan| plan.kv_cache_bytes.min(step))
             };
