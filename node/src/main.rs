@@ -195,7 +195,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         }
         Command::Job(JobCommand::Rows { source, heldout }) => job::rows(&source, heldout).await?,
         Command::Job(JobCommand::Preview(args)) => job::preview(&client()?, &args, json).await?,
-        Command::Job(JobCommand::Evaluate(asked)) => job::evaluate(&client()?, asked, json).await?,
+        Command::Job(JobCommand::Evaluate(asked)) => Box::pin(job::evaluate(&client()?, asked, json)).await?,
         Command::Job(JobCommand::Watch { job: id }) => job::watch(&client()?, id.as_deref(), json).await?,
         Command::Job(JobCommand::Report { job: id, out }) => job::report(&client()?, id.as_deref(), out, json).await?,
         Command::Job(JobCommand::Export(args)) => job::export(&client()?, &args, json).await?,

@@ -54,7 +54,8 @@ print("estimated", estimated, "promised", promised, flush=True)
 row = {"prompt": "a", "completion": " a" * (promised - 2)}
 # A second job would first merge the adapters, and so get another plan.
 starling.drop_model(job.model)
-starling.train(model="Qwen/Qwen3-1.7B", transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
+model = {"name": "again", "path": "Qwen/Qwen3-1.7B"}
+starling.train(model=model, transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
 """
 
 

@@ -57,7 +57,8 @@ async fn slow_and_fast_links_near_and_far_are_kept_busy_with_a_short_queue() {
     {
         let link = bottleneck(mbit * MBIT, round_trip_ms);
         let (used, queue) = send(&window_at(&link, &Arc::default()), &link, 60).await;
-        assert!(used > 0.8 && queue < 2 * TARGET, "{mbit} Mbit/s, {round_trip_ms} ms: used {used}, queue {queue:?}");
+        let is_short = queue < Duration::from_millis(100);
+        assert!(used > 0.8 && is_short, "{mbit} Mbit/s, {round_trip_ms} ms: used {used}, queue {queue:?}");
     }
 }
 

@@ -87,8 +87,8 @@ impl Pings {
         Ok(Self { sender, times, epoch })
     }
 
-    fn send(&self) {
-        self.sender.send(&self.epoch.elapsed().as_nanos().to_le_bytes()).unwrap();
+    fn send(&self) -> std::io::Result<()> {
+        self.sender.send(&self.epoch.elapsed().as_nanos().to_le_bytes()).map(drop)
     }
 
     /// The median time beyond the path's own `delay`.
@@ -131,7 +131,7 @@ async fn download(
     let pings = pings.collect::<anyhow::Result<Vec<_>>>()?;
     let (begun, mut came) = (Instant::now(), (0, Duration::ZERO));
     while came.0 < bytes && begun.elapsed() < limit {
-        pings.iter().for_each(Pings::send);
+        pings.iter().try_for_each(Pings::send)?;
         sleep(ms(200)).await;
         let now = received().await?;
         if now > came.0 + 500_000 || now >= bytes {

@@ -160,7 +160,8 @@ async fn check_all(families: impl Iterator<Item = Family>, seeds: u64) -> f64 {
 
 #[tokio::test]
 async fn exports_have_the_messages_and_the_trained_tokens_of_their_episodes() {
-    assert_eq!(check_all(Family::all_own(), 6).await, 0.0);
+    let differing = check_all(Family::all_own(), 6).await;
+    assert!(differing <= 0.0, "a share of {differing} of the rows differs");
 }
 
 #[tokio::test]
