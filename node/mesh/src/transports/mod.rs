@@ -55,7 +55,7 @@ pub(crate) fn build(
     key: &Keypair,
 ) -> Result<(Boxed<Secured>, relay::client::Behaviour), MeshError> {
     let setup = |what, reason: String| MeshError::Setup { what, reason };
-    let tls = Tls::new(key).map_err(|e| setup("TLS", e.to_string()))?;
+    let tls = Tls::new(key, config.limits.dial).map_err(|e| setup("TLS", e.to_string()))?;
     let noise = noise::Config::new(key).map_err(|e| setup("the relay client", e.to_string()))?;
     let limit = config.limits.dial;
 
