@@ -132,11 +132,13 @@ fn default_cache(input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>
     if !input.may_train || Arrangement::separate(input, &serving.rest).any(is_apart) {
         return KvCache::AllBut(0);
     }
-    let (beside, step) = (|tokens| left.saturating_sub(needs(&shared, tokens)), sizes.step_cache());
+    let beside = |tokens| left.saturating_sub(needs(&shared, tokens));
     let can_take_turns = input.parallelism.remote.is_none()
         && sizes.host_for_turns(&lora, serving.replicas.len()) <= input.host_free_bytes
         && shared.room() >= needs(&shared, LEAST_TOKENS).saturating_add(PROCESS_BYTES);
     let default_step = sizes.default_step_cache();
+    // With linear attention each sequence has a recurrent state, so many short ones take more than fewer long ones.
+    let step = sizes.step_cache().max(default_step);
     // Beyond a step's episodes, half of the memory is for longer samples or a larger trainer.
     let (roomy, tight) = (beside(LONG_TOKENS), beside(USEFUL_TOKENS));
     match can_take_turns {
