@@ -27,6 +27,9 @@ const STRIDE_BYTES_MAX: f64 = 4_194_304.0;
 const STRIDE_BYTES_ADDED: f64 = 1024.0;
 /// A stride leaves in at least this many pieces, which are spread over its time.
 const PIECES: usize = 8;
+/// On a long path there are more pieces, so that each takes the link this long. A probe waits behind one piece, which must
+/// not look like a queue.
+const PIECE_TIME_MS: usize = 5;
 const PIECE_LEN_BYTES_MIN: usize = 2 << 10;
 /// Timers come late, so pieces may catch up on this much time.
 const CATCH_UP: Duration = Duration::from_millis(5);
@@ -107,6 +110,9 @@ impl State {
         let factor = (self.shortest + TARGET).div_duration_f64(round_trip).clamp(growth, 2.0);
         let fits = len as f64 * factor + STRIDE_BYTES_ADDED;
         let fits = if was_full { fits } else { fits.min(self.stride_bytes) };
+        // Each stride follows from the fourth before it. Unless they are averaged, their lengths drift apart, and the long
+        // ones fill the queue while the short ones leave the link idle.
+        let fits = fits.midpoint(self.stride_bytes);
         let least = bytes_per_s_min * round_trip.as_secs_f64() / STRIDES as f64;
         self.stride_bytes = fits.max(least).clamp(STRIDE_BYTES_MIN, STRIDE_BYTES_MAX);
     }
@@ -174,7 +180,9 @@ impl Window {
             self.begin_stride(&mut state);
         }
         let (stride, left) = state.current;
-        let taken = (stride / PIECES).clamp(PIECE_LEN_BYTES_MIN, PIECE_LEN_BYTES).min(len).min(left);
+        let stride_ms = usize::try_from(state.shortest.as_millis()).unwrap_or(usize::MAX) / STRIDES;
+        let pieces = PIECES.max(stride_ms / PIECE_TIME_MS);
+        let taken = (stride / pieces).clamp(PIECE_LEN_BYTES_MIN, PIECE_LEN_BYTES).min(len).min(left);
         state.current.1 -= taken;
         let takes = state.shortest.mul_f64(taken as f64 / (STRIDES * stride) as f64);
         state.next_piece_at = state.next_piece_at.max(now.checked_sub(CATCH_UP).unwrap_or(now)) + takes;
