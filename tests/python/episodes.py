@@ -85,13 +85,14 @@ class Environments(Case):
     def test_a_model_learns_not_to_run_into_the_limit_after_a_rewarded_turn(self):
         def agent(episode):
             finish(episode)
-            answer = episode.chat(episode.task["prompt"], max_tokens=1, logit_bias={END_TOKEN: 100, ord("1"): 100})
+            # With these biases the embedded model finds both tokens about equally likely.
+            answer = episode.chat(episode.task["prompt"], max_tokens=1, logit_bias={END_TOKEN: 100, ord("1"): 94})
             return starling.Result(None, end="max_tokens") if answer.finish_reason == "length" else [2, -1]
 
         def share_cut_off(steps):
             return sum(step.ends.get("max_tokens", 0) for step in steps) / (16 * len(steps))
 
-        keys = {"steps": 10, "groups_per_step": 2, "group_size": 8, "staleness_max": 0, "trainer": {"learning_rate": 1e-3}}
+        keys = {"steps": 10, "groups_per_step": 2, "group_size": 8, "staleness_max": 0, "trainer": {"learning_rate": 1e-4}}
         steps = list(self.train(tasks=ROWS[:1], agent=agent, **keys))
         self.assertGreater(share_cut_off(steps[:1]), 0.25)
         self.assertLess(share_cut_off(steps[-2:]), 0.1)
