@@ -95,7 +95,7 @@ class Progress:
         return self._node.request(f"/starling/v1/{route}", timeout_s=_ANSWER_TIME_MAX_S)
 
     def _read_job(self) -> dict[str, Any]:
-        jobs = self._get("jobs")["jobs"]
+        jobs = self._get(f"jobs?model={self._entry['model']}")["jobs"]
         job: dict[str, Any] = next((job for job in jobs if job["job"] == self._entry["job"] and "submitted" in job), {})
         if job:
             self._view.evaluations = evaluations_of(job)

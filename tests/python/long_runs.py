@@ -1,6 +1,7 @@
 """A script lasts as long as its job: agents that hang or fail, and nodes and scripts that stop. `starling` must be in PATH."""
 
 import asyncio
+import collections
 import concurrent.futures
 import itertools
 import json
@@ -128,9 +129,13 @@ class Failures(Case):
 
     def test_the_loop_asks_for_no_evaluations(self):
         job = self.train(tasks=ROWS, heldout=ROWS[:2], reward=correct, evaluate={"at_start": True, "samples": 2})
+        begun = time.monotonic()
         with mock.patch.object(job._node, "request", wraps=job._node.request) as request:
             job.wait()
-        (path,) = {call.args[0] for call in request.call_args_list if "/jobs" in call.args[0]}
+        paths = collections.Counter(call.args[0] for call in request.call_args_list if "/jobs" in call.args[0])
+        # The display shows this model's evaluations, which it reads every five seconds, after a wait, and at its end.
+        self.assertLessEqual(paths.pop(f"/starling/v1/jobs?model={job.model}"), 3 + (time.monotonic() - begun) / 5)
+        (path,) = paths
         self.assertEqual([(entry["steps"], entry["evaluations"]) for entry in job._node.request(path)["jobs"]], [(1, [])])
         self.assertEqual(len(job.evaluations), 1)
         starling.drop_model(job.model, data=job._node.data)
