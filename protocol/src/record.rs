@@ -97,6 +97,8 @@ pub struct HostedModel {
 pub const BUILTIN_ENGINE: &str = "builtin";
 /// Longest reason in a record; the node's own status has the whole text.
 const REASON_LEN_BYTES_MAX: usize = 240;
+/// Most unserved models in a record; the node's own status has all.
+const UNSERVED_MAX: usize = 32;
 
 impl HostedModel {
     /// Whether another engine than the built-in one serves it.
@@ -257,14 +259,21 @@ impl NodeRecord {
         }
     }
 
-    /// Shortens the reasons, so that the record stays within its limit: a later one is empty if there are many.
-    pub fn shorten_reasons(&mut self) {
+    /// Keeps the record within its limit. It shortens the reasons, of which a later one is empty if there are many, and
+    /// then leaves out the last unserved models and the last served ones.
+    pub fn shorten(&mut self) {
         let of_training = self.models.iter_mut().filter_map(|hosted| hosted.cannot_train.as_mut());
         let mut left = RECORD_LEN_BYTES_MAX / 4;
         for reason in self.unserved.iter_mut().map(|unserved| &mut unserved.reason).chain(of_training) {
             let line = reason.lines().next().unwrap_or_default();
             reason.truncate(line.floor_char_boundary(REASON_LEN_BYTES_MAX.min(left)));
             left -= reason.len();
+        }
+        self.unserved.truncate(UNSERVED_MAX);
+        while encode(self).len() > RECORD_LEN_BYTES_MAX {
+            if self.unserved.pop().is_none() && self.models.pop().is_none() {
+                break;
+            }
         }
     }
     /// Whether the node has `role`.
@@ -332,5 +341,37 @@ impl SignedRecord {
         let mut record = record?;
         record.name.take_if(|name| !is_valid_name(name));
         Ok(record)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_record_with_hundreds_of_models_can_be_read_and_keeps_the_served_ones() {
+        let name = |number| ModelName::new(format!("an-experiment-with-the-number-{number}")).unwrap();
+        let hosted = |number| HostedModel {
+            model: name(number),
+            version: PolicyVersion(1000),
+            queue: 0,
+            fitness: Fitness::TooSmall,
+            engine: "vllm 0.36.0".into(),
+            numeric_class: "vllm-0.36-cuda-bf16".into(),
+            cannot_train: Some("why ".repeat(100)),
+            takes_images: false,
+        };
+        let unserved = |number| UnservedModel { model: name(number), reason: "why ".repeat(100), restarts: false };
+        for served in [16, 300] {
+            let mut record = NodeRecord {
+                models: (0..served).map(hosted).collect(),
+                unserved: (0..300).map(unserved).collect(),
+                ..NodeRecord::default()
+            };
+            record.shorten();
+            let read: NodeRecord = decode("record", &encode(&record), RECORD_LEN_BYTES_MAX).unwrap();
+            assert!(read.models.len() >= served.min(64), "{}", read.models.len());
+            assert_eq!(read.unserved.len(), if served == 16 { UNSERVED_MAX } else { 0 });
+        }
     }
 }

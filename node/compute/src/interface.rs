@@ -4,14 +4,14 @@
 
 use crate::train::shared::{GradientSum, SharedWork};
 use crate::{
-    ComputeError, EngineError, GenerateRequest, InferenceStats, ModelWeights, Sample, ScoreRequest, ScoreSink,
-    StepReport, TokenSink, WeightFiles,
+    ComputeError, EngineError, GenerateRequest, InferenceStats, ModelNeed, ModelWeights, Outlook, Sample, ScoreRequest,
+    ScoreSink, StepReport, TokenSink, WeightFiles,
 };
-use starling_protocol::PolicyVersion;
 use starling_protocol::image::{Image, ImageSpan, Images};
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_protocol::record::BUILTIN_ENGINE;
 use starling_protocol::shared_step::Ability;
+use starling_protocol::{ModelName, PolicyVersion};
 use starling_storage::files::FilesWriter;
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -63,6 +63,16 @@ pub trait Compute: Send + Sync + 'static {
         Ok(())
     }
 
+    /// Whether the device holds these models and their trainers together. Each fits alone, and so do all but the last
+    /// together if that one is idle. Cheap.
+    fn fits_together(&self, needs: &[ModelNeed]) -> bool {
+        ModelNeed::fit_side_by_side(self, needs)
+    }
+
+    /// Divides the device among these models, which fit together. Engines that take more than their new part become
+    /// [outdated](Engine::is_outdated). It does not block.
+    fn reserve(&self, _needs: &[ModelNeed]) {}
+
     fn capabilities(&self) -> Capabilities {
         Capabilities::default()
     }
@@ -86,15 +96,6 @@ pub trait Compute: Send + Sync + 'static {
     fn unused_gpu(&self) -> Option<UnusedGpu> {
         None
     }
-}
-
-/// What an engine that divides its device's memory at its start must leave room for.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Outlook {
-    /// Whether this server may come to train the model. A volunteer does not.
-    pub may_train: bool,
-    /// The rank of the adapters that the model's job trains.
-    pub lora_rank: Option<u32>,
 }
 
 /// A GPU of this machine that is not used, or not for all models.
@@ -128,7 +129,7 @@ pub struct ModelSize<'a> {
     pub config: &'a [u8],
     /// Length of the files of its weights, which tells their precision.
     pub weights_len_bytes: u64,
-    /// Memory of the other weights that the device serves meanwhile.
+    /// Memory that other models and their trainers take meanwhile.
     pub others_bytes: u64,
 }
 
@@ -176,6 +177,8 @@ impl TrainingMemory {
 /// The start of a trainer.
 #[derive(Clone, Debug)]
 pub struct TrainerStart {
+    /// As [`Outlook::model`].
+    pub model: Option<ModelName>,
     /// The current weights: for a job with adapters, their base, and the adapters of its last step if it has made one.
     pub weights: ModelWeights,
     /// The optimizer's moments, if there are any, perhaps from some steps earlier; with adapters, those too, unrounded.
@@ -237,6 +240,14 @@ pub trait Engine: Send + Sync {
     /// Why it answers nothing any more, if its device or its process is gone. A new engine then takes its place.
     fn failure(&self) -> Option<String> {
         None
+    }
+    /// Whether it must start again, because the device was [divided anew](Compute::reserve). That is no failure.
+    fn is_outdated(&self) -> bool {
+        false
+    }
+    /// Whether the priorities of its requests are compared with those of other models.
+    fn shares_queue(&self) -> bool {
+        false
     }
     /// Whether its completions take time from a trainer on this node.
     fn shares_device_with_trainer(&self) -> bool {

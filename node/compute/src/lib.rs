@@ -7,6 +7,7 @@ mod grammar;
 mod inference;
 mod interface;
 pub mod memory;
+mod needs;
 mod probe;
 mod sampling;
 pub mod simd;
@@ -24,9 +25,10 @@ pub use inference::{
     check_token_ids,
 };
 pub use interface::{
-    Capabilities, Compute, DevicePermit, Engine, ModelSize, Outlook, PromptImages, Saved, SharingTrainer, SmallFiles,
-    StandIn, StepInput, StepTrainer, Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu, Vision,
+    Capabilities, Compute, DevicePermit, Engine, ModelSize, PromptImages, Saved, SharingTrainer, SmallFiles, StandIn,
+    StepInput, StepTrainer, Stepped, TrainerHealth, TrainerStart, TrainingMemory, UnusedGpu, Vision,
 };
+pub use needs::{ModelNeed, Outlook};
 pub use probe::Probe;
 pub use sampling::{GREEDY_BELOW, SamplingParams};
 pub use train::batch::{CheckedTokens, Sample};

@@ -1,10 +1,13 @@
 //! Models that this node serves: their weights follow the committed version.
 
+mod admission;
+mod candidate;
 mod fitness;
 mod following;
 mod generation;
 mod measure;
 mod mirrored;
+mod on_demand;
 mod scoring;
 mod strangers;
 mod troubles;
@@ -14,14 +17,16 @@ use crate::constraints::Constraints;
 use crate::runtime::{Stopped, blocking, spawn};
 use crate::services::Services;
 use crate::watch;
+use candidate::Place;
 use fitness::trainer_of;
 use following::Duty;
 use parking_lot::Mutex;
+use starling_checkpoint::lora;
 use starling_compute::{
-    Capabilities, Compute, ComputeError, Engine, InferenceStats, ModelSize, ModelWeights, Outlook, SmallFiles,
-    UnusedGpu, WeightFiles,
+    Capabilities, Compute, ComputeError, Engine, InferenceStats, ModelSize, ModelWeights, SmallFiles, UnusedGpu,
+    WeightFiles,
 };
-use starling_protocol::control::ModelState;
+use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::{Fitness, HostedModel, UnservedModel};
@@ -33,11 +38,16 @@ use std::sync::Arc;
 use tokio::sync::RwLock;
 use troubles::Troubles;
 
-/// How often a node that may or may not have to serve a model looks at the live nodes.
+/// How often a server looks at its engines, and at what it has to serve.
 const LOOK_EVERY: std::time::Duration = std::time::Duration::from_secs(1);
 
 /// How long an untrusted server lets its completions end before it unloads their version.
 const DRAIN_LIMIT: std::time::Duration = std::time::Duration::from_secs(300);
+
+/// The pause before weights or files that could not be fetched are asked for again.
+const FETCH_AGAIN: std::time::Duration = std::time::Duration::from_millis(500);
+
+const LOADING_FOR_REQUEST: &str = "it is being loaded for a request";
 
 /// A model cannot be served here yet.
 #[derive(Debug, thiserror::Error)]
@@ -55,9 +65,9 @@ pub enum HostError {
     /// The engine refused the weights or the configuration.
     #[error("engine: {0}")]
     Engine(ComputeError),
-    /// The device cannot serve the model; that changes only with the model or with the other models here.
-    #[error("this server cannot serve the model: {0}")]
-    Unfit(ComputeError),
+    /// The device was divided anew during the load, which begins again if the model still has a place.
+    #[error("the plan for the device's memory has changed")]
+    Outdated,
     /// The node ends.
     #[error(transparent)]
     Stopped(#[from] Stopped),
@@ -77,10 +87,11 @@ struct Hosted {
     constraints: Arc<Constraints>,
 }
 
-/// The `dtype` of the running job, or else of the last one that trained.
+/// The `dtype` of the running job, or else of the last one that trained the model or its source.
 fn dtype_of(state: &ModelState) -> WeightDtype {
     let job = state.running_job().or_else(|| state.jobs.iter().rfind(|job| job.steps > 0));
-    job.map_or(WeightDtype::F32, |job| job.spec.trainer.dtype)
+    let of_source = || state.fork.as_ref().map(|fork| fork.source.spec.trainer.dtype);
+    job.map(|job| job.spec.trainer.dtype).or_else(of_source).unwrap_or(WeightDtype::F32)
 }
 
 /// While it lives, clients are told that this server trains.
@@ -91,6 +102,10 @@ pub struct Hosting {
     blobs: Blobs,
     signer: Arc<dyn Signer>,
     compute: Arc<dyn Compute>,
+    /// It is locked before `models`, and that before `troubles`.
+    candidates: Mutex<on_demand::Candidates>,
+    /// Held by the task that runs [`Hosting::supervise`].
+    supervising: tokio::sync::Mutex<()>,
     models: Mutex<BTreeMap<ModelName, Hosted>>,
     troubles: Mutex<Troubles>,
     /// Grows with every change of [`Hosting::list`]'s versions.
@@ -101,8 +116,6 @@ pub struct Hosting {
     trainers: Arc<RwLock<()>>,
     /// Whether this node gives no compute now.
     paused: watch::Sender<bool>,
-    /// Grows when engines have failed.
-    failed: watch::Sender<u64>,
     places: strangers::UntrustedPermits,
     /// What the leader of each model last said of this node as a volunteer.
     as_volunteer: Mutex<BTreeMap<ModelName, (VolunteerStatus, ExcludedCalls)>>,
@@ -136,13 +149,14 @@ impl Hosting {
             blobs,
             signer,
             compute,
+            candidates: Mutex::default(),
+            supervising: tokio::sync::Mutex::default(),
             models: Mutex::new(BTreeMap::new()),
             troubles: Mutex::default(),
             changed,
             measuring: tokio::sync::Mutex::default(),
             trainers,
             paused: watch::channel(false).0,
-            failed: watch::channel(0).0,
             places: strangers::UntrustedPermits::default(),
             as_volunteer: Mutex::default(),
             loads: Arc::default(),
@@ -156,9 +170,7 @@ impl Hosting {
     /// go on at other servers.
     pub(crate) fn set_paused(&self, paused: bool) {
         self.paused.replace(paused);
-        if paused {
-            self.change(BTreeMap::clear);
-        }
+        self.admit();
     }
 
     /// Whether an engine is starting or loading another base, so that its memory changes.
@@ -181,32 +193,46 @@ impl Hosting {
     /// The served models and their versions, for the node record.
     #[must_use]
     pub fn list(&self) -> Vec<HostedModel> {
+        let candidates = self.candidates.lock();
         let hosted = |(model, h): (&ModelName, &Hosted)| {
             let failure = self.troubles.lock().trainer_pause(model);
+            // Another server should lead a job whose trainer would have to wait here.
+            let is_full = candidates.admitted.waits.contains_key(model);
             HostedModel {
                 model: model.clone(),
                 version: h.version,
                 queue: u32::try_from(h.engine.queue()).unwrap_or(u32::MAX),
-                fitness: if failure.is_some() { Fitness::TooSmall } else { h.fitness },
+                fitness: if failure.is_some() || is_full { Fitness::TooSmall } else { h.fitness },
                 engine: h.engine.name().to_owned(),
                 numeric_class: h.engine.numeric_class().to_owned(),
                 takes_images: h.engine.vision().is_some(),
                 cannot_train: failure.or_else(|| h.shortage.clone()),
             }
         };
-        self.models.lock().iter().map(hosted).collect()
+        let mut all: Vec<_> = self.models.lock().iter().map(hosted).collect();
+        all.retain(|hosted| candidates.all.get(&hosted.model).is_none_or(|candidate| !candidate.is_draining));
+        if all.len() > admission::LOADED_MAX {
+            // A full record leaves out the last ones.
+            all.sort_by_cached_key(|hosted| !candidates.is_needed_by_job(&hosted.model));
+        }
+        all
     }
 
-    /// The models that this node is to serve and does not, apart from those that it loads for the first time.
+    /// The models that this node is to serve and does not, apart from those that it loads unasked. Those that
+    /// somebody waits for come first.
     #[must_use]
     pub fn unserved(&self) -> Vec<UnservedModel> {
-        self.troubles.lock().unserved().cloned().collect()
+        let candidates = self.candidates.lock();
+        let mut all: Vec<_> = self.troubles.lock().unserved().cloned().collect();
+        all.sort_by_cached_key(|it| !it.restarts && !candidates.is_needed_by_job(&it.model));
+        all
     }
 
     /// The reason why this node cannot serve `model`, if that lasts.
     #[must_use]
     pub fn why_unfit(&self, model: &ModelName) -> Option<String> {
-        self.unserved().into_iter().find(|it| it.model == *model && !it.restarts).map(|it| it.reason)
+        let unserved = self.troubles.lock().why_unserved(model)?;
+        (!unserved.restarts && self.memory_wait(model).is_none()).then_some(unserved.reason)
     }
 
     /// Those of this node's engine.
@@ -219,11 +245,11 @@ impl Hosting {
     fn not_served(&self, model: &ModelName) -> String {
         let not_yet = || format!("model {model} is not served here yet");
         // An engine's last lines may quote other callers' requests.
-        let unserved = self.unserved().into_iter().find(|it| it.model == *model);
+        let unserved = self.troubles.lock().why_unserved(model);
         unserved.map_or_else(not_yet, |it| format!("model {model}: {}", it.reason.lines().next().unwrap_or_default()))
     }
 
-    /// Refuses a model that this node's device could not serve beside the others.
+    /// Refuses a model that this node's device could not even serve alone.
     ///
     /// # Errors
     /// As [`Compute::check_fit`].
@@ -231,13 +257,9 @@ impl Hosting {
         self.compute.check_fit(self.size_of(model, config, weights_len_bytes), None)
     }
 
-    /// The memory of the served weights other than those of `model`.
-    pub(crate) fn others_bytes(&self, model: &ModelName) -> u64 {
-        self.models.lock().iter().filter(|(m, _)| *m != model).map(|(_, h)| h.engine.weights_bytes()).sum()
-    }
-
-    pub(crate) fn size_of<'a>(&self, model: &ModelName, config: &'a [u8], weights_len_bytes: u64) -> ModelSize<'a> {
-        ModelSize { config, weights_len_bytes, others_bytes: self.others_bytes(model) }
+    /// The size of a model alone on the device. Other models make room for it, or it waits for them.
+    pub(crate) fn size_of<'a>(&self, _model: &ModelName, config: &'a [u8], weights_len_bytes: u64) -> ModelSize<'a> {
+        ModelSize { config, weights_len_bytes, others_bytes: 0 }
     }
 
     /// What the engine of each served model did since it started, and does now.
@@ -259,19 +281,36 @@ impl Hosting {
         self.compute.unused_gpu()
     }
 
-    /// Ends engines that have failed. Their models are loaded again after a pause.
+    /// Ends engines that have failed or are outdated. Their models are loaded again, after a pause if they have failed.
     fn replace_failed(&self) {
-        let failure = |(model, h): (&ModelName, &Hosted)| Some((model.clone(), h.engine.failure()?));
-        let failed: Vec<_> = self.models.lock().iter().filter_map(failure).collect();
-        for (model, why) in failed {
-            let Some(_ended) = self.models.lock().remove(&model) else { continue };
-            let why = self.unused_gpu().map_or(why.clone(), |unused| format!("{why}: {}", unused.why));
-            self.troubles.lock().note_engine_failure(&model, &why);
+        let has_ended = |_: &ModelName, h: &mut Hosted| h.engine.is_outdated() || h.engine.failure().is_some();
+        let ended: Vec<_> = self.models.lock().extract_if(.., has_ended).collect();
+        for (model, Hosted { engine, .. }) in ended {
+            match engine.failure().filter(|_| !engine.is_outdated()) {
+                Some(why) => {
+                    let why = self.unused_gpu().map_or(why.clone(), |unused| format!("{why}: {}", unused.why));
+                    self.troubles.lock().note_engine_failure(&model, &why);
+                }
+                None => self.note_loading(&model, "its engine starts again, with a new plan for the device's memory"),
+            }
+            drop(engine);
             self.change(|_| ());
-            self.failed.modify(|n| {
-                *n += 1;
-                true
-            });
+            self.with_candidate(&model, |candidate| candidate.place.modify(|_| true));
+        }
+    }
+
+    /// Tells clients why they wait for `model`, and that it will come.
+    fn note_loading(&self, model: &ModelName, why: &str) {
+        if self.troubles.lock().note_loading(model, why) {
+            tracing::info!(%model, "{why}");
+            self.change(|_| ());
+        }
+    }
+
+    fn unload(&self, model: &ModelName) {
+        if self.models.lock().contains_key(model) {
+            tracing::info!(%model, "no longer served here");
+            self.change(|models| drop(models.remove(model)));
         }
     }
 
@@ -279,37 +318,39 @@ impl Hosting {
         self.models.lock().get(model).cloned()
     }
 
-    /// Follows `state` until its sender is gone: loads each committed version and swaps it in while `serves` says that
-    /// this node is to host the model (I7).
+    /// Follows `state` until its sender is gone: loads each committed version and swaps it in, for as long as the model
+    /// is admitted (I7).
     async fn follow(
         self: Arc<Self>,
         (model, duty): (ModelName, Duty),
         mut state: watch::Receiver<Arc<ModelState>>,
         services: &Services,
-        serves: impl Fn(&ModelState) -> bool + Send,
     ) {
         let peers = || services.models.sources_of(&model);
+        let excluded = (!services.groups.may_serve(&model)).then_some("--serve-models does not list this model");
+        self.set_unfit(&model, excluded.map(str::to_owned));
+        // A model's name stands for one architecture, so its configuration is read once.
+        let config = loop {
+            let Ok(now) = state.wait_for(|state| state.weights.is_some() && !state.dropped).await else { return };
+            match self.config(&now, &peers()).await {
+                Ok(config) => break Arc::new(config),
+                Err(error) => tracing::warn!(%model, %error, "cannot serve yet, trying again"),
+            }
+            tokio::time::sleep(FETCH_AGAIN).await;
+        };
+        let mut places = self.register(services, (&model, duty), config.clone(), state.clone());
         // The merged weights for a job that follows one with adapters, until its first step names them.
         let mut merged: Option<(PolicyVersion, Arc<WeightFiles>)> = None;
-        let mut pauses = self.paused.receiver();
-        let mut failures = self.failed.receiver();
         loop {
-            self.replace_failed();
-            let _ = failures.borrow_and_update();
             let now = state.borrow_and_update().clone();
-            let paused = *pauses.borrow_and_update();
-            let is_mine = !paused && serves(&now);
-            if (now.dropped || !is_mine) && self.get(&model).is_some() {
-                tracing::info!(%model, dropped = now.dropped, "no longer served here");
-                self.change(|models| drop(models.remove(&model)));
-            }
+            self.admit();
+            let place = places.borrow_and_update().clone();
+            let is_admitted = place == Place::Admitted;
             if self.get(&model).is_some_and(|hosted| !hosted.engine.suits(dtype_of(&now))) {
                 tracing::info!(%model, "the job computes in another precision, so the engine starts again");
                 self.change(|models| drop(models.remove(&model)));
             }
-            let mut unfit =
-                (!services.groups.may_serve(&model)).then(|| "--serve-models does not list this model".to_owned());
-            if let Some(weights) = now.weights.as_ref().filter(|_| is_mine && unfit.is_none()) {
+            if let Some(weights) = now.weights.as_ref().filter(|_| is_admitted) {
                 let served = self.get(&model).map(|h| h.version);
                 let pause = self.troubles.lock().engine_pause(&model);
                 if let Some(pause) = pause {
@@ -319,40 +360,56 @@ impl Hosting {
                 if served != Some(now.version) {
                     let loaded = tokio::select! {
                         biased;
-                        () = until_paused(self.paused.receiver()) => None,
-                        loaded = Box::pin(self.load(&model, duty, &now, weights, services)) => Some(loaded),
-                    };
-                    let Some(loaded) = loaded else {
-                        // The next engine plans with the memory that the abandoned one still holds.
-                        while self.is_loading() {
-                            tokio::time::sleep(LOOK_EVERY / 10).await;
-                        }
-                        continue;
+                        _ = places.wait_for(|place| *place != Place::Admitted) => None,
+                        loaded = Box::pin(self.load((&model, duty), &now, (weights, &config), services)) => Some(loaded),
                     };
                     match loaded {
+                        // The next engine plans with the memory that the abandoned one still holds.
+                        None => {
+                            while self.is_loading() {
+                                tokio::time::sleep(LOOK_EVERY / 10).await;
+                            }
+                        }
                         // Former weights are the collector's to delete: a job may still need them.
-                        Ok(()) => tracing::info!(%model, version = %now.version, "serving"),
-                        Err(e @ HostError::Unfit(_)) => unfit = Some(e.to_string()),
-                        Err(HostError::Engine(why)) if served.is_none() || self.capabilities().needs_supervision => {
-                            let _ended = self.models.lock().remove(&model);
-                            self.troubles.lock().note_engine_failure(&model, &why.to_string());
+                        Some(Ok(())) => {
+                            tracing::info!(%model, version = %now.version, "serving");
+                            self.set_unfit(&model, None);
+                            if duty == Duty::Member {
+                                self.judge_device(&model, &now);
+                            }
+                        }
+                        Some(Err(HostError::Outdated)) => {}
+                        Some(Err(HostError::Engine(why)))
+                            if served.is_none() || self.capabilities().needs_supervision =>
+                        {
+                            let ended = self.models.lock().remove(&model);
+                            if served.is_none() || ended.is_some() {
+                                self.troubles.lock().note_engine_failure(&model, &why.to_string());
+                            }
                             self.change(|_| ());
-                            continue;
                         }
-                        Err(e) => {
+                        Some(Err(e)) => {
                             tracing::warn!(%model, version = %now.version, error = %e, "cannot serve yet, trying again");
-                            tokio::time::sleep(std::time::Duration::from_millis(500)).await;
-                            continue;
+                            tokio::time::sleep(FETCH_AGAIN).await;
                         }
+                    }
+                    continue;
+                }
+            }
+            match (excluded, place) {
+                (Some(_), _) => {}
+                (None, Place::Admitted | Place::Unloaded) => self.set_unfit(&model, None),
+                (None, Place::Unfit(why)) => self.set_unfit(&model, Some(why)),
+                (None, Place::Waiting(why)) => {
+                    if self.troubles.lock().note_unfit(&model, why.clone()) {
+                        tracing::info!(%model, "{why}");
+                        self.change(|_| ());
                     }
                 }
             }
-            let is_unfit = unfit.is_some();
-            self.set_unfit(&model, unfit);
-            let may_lead = is_mine && !is_unfit && duty == Duty::Member;
             // Another job's steps will lead on from the merged weights: whoever serves the model makes them, so that
             // nobody has to send them.
-            let job_begins = is_mine && !is_unfit && now.running_job().is_some_and(|job| job.steps == 0);
+            let job_begins = is_admitted && now.running_job().is_some_and(JobState::begins_afresh);
             merged.take_if(|(version, _)| !job_begins || *version != now.version);
             if let Some(weights) = now.weights.as_ref().filter(|_| job_begins && merged.is_none()) {
                 let made = self.blobs.open_merged(weights, now.weights_delta.as_ref(), &peers()).await;
@@ -360,23 +417,13 @@ impl Hosting {
                     |e: &BlobError| tracing::warn!(%model, error = %e, "the last job's adapters are not merged");
                 merged = made.inspect_err(failed).ok().map(|files| (now.version, files));
             }
-            if may_lead {
+            if is_admitted && duty == Duty::Member {
                 self.judge_device(&model, &now);
             }
-            // The nodes that a model was moved to may come and go without an entry in its log, and so may other
-            // models that take this one's memory. An external engine may die while nobody asks it.
-            let look_again = async {
-                match now.servers.is_empty() && !is_unfit && !self.capabilities().needs_supervision {
-                    true => std::future::pending().await,
-                    false => tokio::time::sleep(LOOK_EVERY).await,
-                }
-            };
             tokio::select! {
                 biased;
                 changed = state.changed() => if changed.is_err() { return },
-                _ = pauses.changed() => {}
-                _ = failures.changed() => {}
-                () = look_again => {}
+                changed = places.changed() => if changed.is_err() { return },
             }
         }
     }
@@ -409,40 +456,36 @@ impl Hosting {
 
     async fn load(
         self: &Arc<Self>,
-        model: &ModelName,
-        duty: Duty,
+        (model, duty): (&ModelName, Duty),
         state: &ModelState,
-        weights: &Manifest,
+        (weights, config): (&Manifest, &Arc<Vec<u8>>),
         services: &Services,
     ) -> Result<(), HostError> {
         let peers = &services.models.sources_of(model);
-        let mut hosted = self.get(model);
-        // A model's first engine keeps the configuration: a model name stands for one architecture.
-        let config = match &hosted {
-            Some(hosted) => hosted.config.clone(),
-            None => Arc::new(self.config(state, peers).await?),
-        };
+        let config = config.clone();
         let delta = state.weights_delta.as_ref();
         let base = state.made_by_adapters().map_or(weights, |made| &made.base);
         let weights_len_bytes = base.len_bytes;
-        if let Err(why) = self.check_fit(model, &config, weights_len_bytes) {
-            // An old version must not answer in place of one that does not fit.
-            if hosted.is_some() {
-                self.change(|models| drop(models.remove(model)));
+        if self.get(model).is_none() {
+            if self.with_candidate(model, |candidate| candidate.is_awaited) == Some(true) {
+                self.note_loading(model, LOADING_FOR_REQUEST);
+            } else if self.why_unfit(model).is_some() {
+                self.set_unfit(model, None);
             }
-            return Err(HostError::Unfit(why));
-        }
-        if hosted.is_none() {
             Box::pin(self.try_mirror((model, state), base, peers)).await?;
         }
         let shared = self.blobs.among(services.models.swarm_of(model));
         let opened = ModelWeights { dtype: dtype_of(state), ..shared.open_version(weights, delta, peers).await? };
         // Slower servers fetch them from here.
         self.blobs.prefer([weights].into_iter().chain(delta.map(|delta| &delta.patch)));
+        let spec = opened.adapters.as_deref().and_then(|adapters| lora::published_spec(adapters).ok());
+        self.with_candidate(model, |candidate| candidate.adapter_rank = spec.map(|spec| spec.rank));
+        self.admit();
+        let mut hosted = self.get(model);
         // A swap holds both bases for a moment. Without room for that, completions under way go on at other servers.
         let is_in_the_way = |old: &mut Hosted| {
-            let mut size = self.size_of(model, &config, weights_len_bytes);
-            size.others_bytes += old.engine.weights_bytes();
+            let others_bytes = self.others_bytes(model).saturating_add(old.engine.weights_bytes());
+            let size = ModelSize { config: &config, weights_len_bytes, others_bytes };
             !self.capabilities().reloads_in_place
                 && old.base.files_hash != opened.base.files_hash
                 && self.compute.check_fit(size, None).is_err()
@@ -467,24 +510,31 @@ impl Hosting {
                 tracing::warn!(%model, file, error = %e, "this server does not hold a file of the model");
             }
         }
+        if is_first {
+            self.await_departing_trainers(model, || ()).await;
+        }
         let (compute, version) = (self.compute.clone(), state.version);
-        let outlook = Outlook { may_train: duty == Duty::Member, lora_rank: trainer_of(state).lora.map(|it| it.rank) };
+        let outlook = self.candidates.lock().admitted.get(model).ok_or(HostError::Outdated)?.outlook.clone();
         let constraints = Arc::new(Constraints::new(state.files.get("tokenizer.json").cloned()));
         let is_new_base = hosted.as_ref().is_none_or(|old| old.base.files_hash != opened.base.files_hash);
         let loading = is_new_base.then(|| self.loads.clone());
         let loaded = blocking(move || {
             let _loading = loading;
             match hosted {
-                Some(h) => h.engine.swap_weights(&opened, version).map(|()| Hosted { version, base: opened.base, ..h }),
+                Some(h) => match h.engine.swap_weights(&opened, version) {
+                    Ok(()) => Ok(Hosted { version, base: opened.base, ..h }),
+                    Err(_) if h.engine.is_outdated() => Err(HostError::Outdated),
+                    Err(why) => Err(HostError::Engine(why)),
+                },
                 None => {
-                    let engine = compute.start_engine(&files, &opened, version, outlook)?;
+                    let engine = compute.start_engine(&files, &opened, version, outlook).map_err(HostError::Engine)?;
                     let (fitness, shortage) = (Fitness::Unknown, None);
                     Ok(Hosted { engine, config, base: opened.base, version, fitness, shortage, constraints })
                 }
             }
         })
-        .await?
-        .map_err(HostError::Engine)?;
+        .await??;
+        self.with_candidate(model, |it| it.need.as_mut().map(|need| need.served_bytes = loaded.engine.weights_bytes()));
         self.change(|models| {
             // The device may have been measured meanwhile.
             let now = models.get(model).unwrap_or(&loaded);

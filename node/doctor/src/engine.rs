@@ -3,6 +3,7 @@
 use super::memory::NEVER_TRAINS;
 use super::models::Model;
 use super::target::Target;
+use super::together;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_compute::memory::Shortage;
 use starling_daemon::config::llama_cpp;
@@ -108,6 +109,15 @@ fn judge(target: &Target, surveyed: &Result<Survey, SetupError>, host_bytes: u64
     // A node that runs has its own plans, and the check of memory reports what does not fit.
     if target.node.is_none() {
         outcomes.extend(target.models().iter().map(|model| of_model(target, model, gpus, host_bytes)));
+        if let Some(plans) =
+            together::plans(&target.settings, target.models(), target.job.as_deref(), (gpus, host_bytes))
+        {
+            outcomes.extend(
+                plans.is_empty().then(|| Outcome::Advice(format!("On this machine {}.", together::DO_NOT_FIT))),
+            );
+            outcomes
+                .extend(plans.iter().map(|(name, plan)| Outcome::Fine(format!("{name} beside the others: {plan}"))));
+        }
     }
     outcomes
 }
@@ -127,17 +137,9 @@ fn plan(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) -> R
         .check_model(&shape)
         .map_err(|error| refused_option(&error, &format!("it cannot serve {}", model.name)))?;
     Plan::new(PlanInput {
-        shape: &shape,
-        weights_len_bytes: model.len_bytes,
-        stored_dtype: Some(model.dtype),
-        dtype: target.settings.engine_dtype,
         trainer: Some(target.trainer(model).unwrap_or(&TrainerSpec::default())),
-        may_train: true,
-        gpus,
-        parallelism,
         host_free_bytes,
-        others_bytes: 0,
-        cache_bytes: target.settings.cache_bytes,
+        ..model.plan_input(&shape, &target.settings, gpus)
     })
     .map_err(|shortage| short(&format!("serving {}", model.name), &shortage, "this node cannot serve it"))
 }
@@ -272,6 +274,18 @@ mod tests {
     }
 
     #[test]
+    fn two_models_are_planned_together() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("config.json"), QWEN3_4B).unwrap();
+        let [a, b] = ["a", "b"].map(|name| format!("--model={name}={}", directory.path().display()));
+        let (_folder, target, _) = target(&["--engine", "vllm", &a, &b]);
+        for (gib, expected) in [(16, "do not fit together"), (24, "b beside the others: vLLM takes")] {
+            let found = format!("{:?}", judge(&target, &survey(gpu(gib)), HOST_BYTES));
+            assert!(found.contains(expected), "{found}");
+        }
+    }
+
+    #[test]
     fn a_model_gets_the_plan_of_vllm_in_place_of_the_built_in_engine_s() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("config.json"), QWEN3_4B).unwrap();
@@ -293,7 +307,7 @@ mod tests {
         assert_eq!(ids(&[of_model(&target, &remote, &[gpu(48)], HOST_BYTES)]), ["model-refused"]);
         let lora = LoraSpec { rank: 16, alpha: 32.0, targets: LoraTarget::ALL.into() };
         let trainer = TrainerSpec { lora: Some(lora), ..TrainerSpec::default() };
-        let job = JobTrainer { model: "m".parse().unwrap(), path: None, quantize: None, trainer };
+        let job = JobTrainer { model: "m".parse().unwrap(), path: None, quantize: None, trainer, teacher: None };
         let (faults, text) = found(&Target { job: Some(Arc::new(job)), ..target }, 48);
         assert!(faults.is_empty() && text.contains("PyTorch trains side by side"), "{text}");
     }

@@ -1,7 +1,7 @@
 //! A job file: whether it can be submitted, and whether this mesh can run it.
 
 use starling_api::types::doctor::{Diagnosis, Fault, Finding, Outcome};
-use starling_api::types::jobs::Submission;
+use starling_api::types::jobs::{ModelSource, Submission};
 use starling_api::types::models::ModelList;
 use starling_api::types::nodes::NodeList;
 use starling_job::job_file::{ReadJob, read_job};
@@ -47,12 +47,19 @@ pub struct JobTrainer {
     pub(crate) path: Option<PathBuf>,
     pub(crate) quantize: Option<starling_api::types::jobs::Quantization>,
     pub(crate) trainer: TrainerSpec,
+    pub(crate) teacher: Option<ModelSource>,
 }
 
 impl From<&Submission> for JobTrainer {
     fn from(job: &Submission) -> Self {
         let path = job.model.path.clone();
-        Self { model: job.spec.model.clone(), path, quantize: job.model.quantize, trainer: job.spec.trainer_spec() }
+        Self {
+            model: job.spec.model.clone(),
+            path,
+            quantize: job.model.quantize,
+            trainer: job.spec.trainer_spec(),
+            teacher: job.teacher.clone(),
+        }
     }
 }
 

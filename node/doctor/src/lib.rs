@@ -32,6 +32,7 @@ mod services;
 mod store;
 pub mod target;
 mod template;
+mod together;
 pub mod trial;
 mod version;
 

@@ -10,7 +10,7 @@ use starling_engine::memory::MemoryPlan;
 use starling_engine::{ComputeDevice, Device};
 use starling_machine::Memory;
 use starling_protocol::job::TrainerSpec;
-use starling_protocol::record::{Fitness, Role};
+use starling_protocol::record::Role;
 use sysinfo::{MemoryRefreshKind, System};
 
 /// Swapped memory of the node from which on its threads wait for the disk again and again.
@@ -51,7 +51,7 @@ impl Facts {
 pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let facts = Facts::of_machine();
     if let Some(node) = &target.node {
-        let hosted = node.core.hosting().list().into_iter().filter(|hosted| hosted.fitness == Fitness::TooSmall);
+        let hosted = node.core.hosting().list().into_iter().filter(|hosted| hosted.cannot_train.is_some());
         let too_large = hosted.map(|hosted| hosted.model.to_string()).collect();
         let known = node.core.models().list().into_iter().map(|known| known.model);
         let unserved = known.filter_map(|model| Some(format!("{model}: {}", node.core.hosting().why_unfit(&model)?)));
@@ -218,7 +218,7 @@ mod tests {
         assert_eq!(found(&target, 128).0, 0);
         let lora = LoraSpec { rank: 16, alpha: 32.0, targets: LoraTarget::ALL.into() };
         let trainer = TrainerSpec { lora: Some(lora), ..TrainerSpec::default() };
-        let job = JobTrainer { model: "m".parse().unwrap(), path: None, quantize: None, trainer };
+        let job = JobTrainer { model: "m".parse().unwrap(), path: None, quantize: None, trainer, teacher: None };
         let (faults, text) = found(&Target { job: Some(Arc::new(job)), ..target }, 12);
         assert!(faults == 0 && text.contains("as the job does takes at least"), "{text}");
         // The engine widens f16 to f32, and the store does not.

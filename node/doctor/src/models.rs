@@ -6,6 +6,7 @@ use starling_checkpoint::tensor_files::Dtype;
 use starling_checkpoint::{Import, ImportLayout, LlamaConfig, ModelShape, declared_dtype, int4};
 use starling_compute::ModelSize;
 use starling_daemon::config::settings::RunSettings;
+use starling_external::{Gpu, PlanInput};
 use starling_protocol::ModelName;
 use std::path::Path;
 
@@ -25,6 +26,28 @@ pub struct Model {
 impl Model {
     pub(crate) fn is_int4(&self) -> bool {
         ModelShape::from_json(&self.config_json).is_ok_and(|shape| shape.is_int4)
+    }
+
+    /// The model alone on `gpus`, without a trainer and with enough main memory.
+    pub(crate) fn plan_input<'a>(
+        &self,
+        shape: &'a ModelShape,
+        settings: &RunSettings,
+        gpus: &'a [Gpu],
+    ) -> PlanInput<'a> {
+        PlanInput {
+            shape,
+            weights_len_bytes: self.len_bytes,
+            stored_dtype: Some(self.dtype),
+            dtype: settings.engine_dtype,
+            trainer: None,
+            may_train: true,
+            gpus,
+            parallelism: settings.gpus.parallelism,
+            host_free_bytes: u64::MAX,
+            others_bytes: 0,
+            cache_bytes: settings.cache_bytes,
+        }
     }
 
     pub(crate) fn size(&self) -> ModelSize<'_> {

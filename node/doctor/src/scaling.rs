@@ -1,7 +1,8 @@
 //! What would fit on GPUs that are only described, such as `--gpus 8x80GB`, by a model's `config.json` alone.
 
 use super::job::JobTrainer;
-use super::models;
+use super::models::{self, Model};
+use super::together;
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use starling_checkpoint::gguf_export::GgufFamily;
@@ -18,7 +19,8 @@ use std::path::Path;
 pub struct ModelPlans {
     model: ModelName,
     parameters: u64,
-    /// Serving, and then each kind of training unless serving does not fit. For a 4-bit base, llama.cpp comes last.
+    /// Serving, and then each kind of training unless serving does not fit. For a 4-bit base, llama.cpp follows. With
+    /// several models, their common plan comes last.
     plans: Vec<Verdict>,
 }
 
@@ -30,6 +32,8 @@ enum Work {
     Lora,
     Full,
     Job,
+    /// Serving beside the other models, and the job if it is this model's.
+    Together,
 }
 
 #[derive(Debug, Serialize)]
@@ -71,26 +75,19 @@ pub fn plans(
     let (gpus, parallelism) = (&settings.gpus.take(gpus)?, settings.gpus.parallelism);
     let sources: Vec<_> = models::sources(&settings, job).collect();
     ensure!(!sources.is_empty(), "--model: expected a model's directory or its config.json to plan for, got none");
-    let of_model = |(name, path, quantize): (&ModelName, &Path, _)| {
+    let inspect = |(name, path, quantize): (&ModelName, &Path, _)| {
         let model = models::inspect(name.clone(), path, quantize);
         let unread =
             || format!("--model {name}: expected a language model's config.json, got none at {}", path.display());
-        let model = model.with_context(unread)?;
+        model.with_context(unread)
+    };
+    let all = sources.into_iter().map(inspect).collect::<anyhow::Result<Vec<_>>>()?;
+    let shared = together::plans(&settings, &all, job, (gpus, u64::MAX));
+    let of_model = |model: &Model| {
+        let name = &model.name;
         let shape = &check_config(&model.config_json)?;
         parallelism.check_model(shape)?;
-        let input = PlanInput {
-            shape,
-            weights_len_bytes: model.len_bytes,
-            stored_dtype: Some(model.dtype),
-            dtype: settings.engine_dtype,
-            trainer: None,
-            may_train: true,
-            gpus,
-            parallelism,
-            host_free_bytes: u64::MAX,
-            others_bytes: 0,
-            cache_bytes: settings.cache_bytes,
-        };
+        let input = model.plan_input(shape, &settings, gpus);
         let trainers = match job.filter(|job| job.model == *name) {
             Some(job) => vec![(Work::Job, job.trainer.clone())],
             None if shape.is_int4 => vec![(Work::Lora, usual_trainer())],
@@ -105,14 +102,27 @@ pub fn plans(
         plans.extend(
             (shape.is_int4 && GgufFamily::of(&model.config_json).is_ok()).then(|| Verdict::of_llama_cpp(input)),
         );
+        plans.extend(shared.as_deref().map(|shared| Verdict::beside_others(name, shared)));
         let parameters =
             if shape.is_int4 { shape.parameters } else { model.len_bytes * 8 / model.dtype.bitsize() as u64 };
         Ok(ModelPlans { model: name.clone(), parameters, plans })
     };
-    sources.into_iter().map(of_model).collect()
+    all.iter().map(of_model).collect()
 }
 
 impl Verdict {
+    fn beside_others(model: &ModelName, shared: &[(ModelName, Plan)]) -> Self {
+        let plan = shared.iter().find(|(name, _)| name == model).map(|(_, plan)| plan);
+        Self {
+            work: Work::Together,
+            fits: plan.is_some(),
+            gpus: plan.iter().flat_map(|plan| &plan.samplers).map(|devices| devices.gpus().to_vec()).collect(),
+            bytes: plan.map_or(0, |plan| plan.sampler_bytes),
+            tokens: plan.map_or(0, |plan| plan.context_len),
+            text: plan.map_or(together::DO_NOT_FIT.into(), Plan::to_string),
+        }
+    }
+
     fn of_llama_cpp(PlanInput { shape, weights_len_bytes, dtype, gpus, cache_bytes, .. }: PlanInput<'_>) -> Self {
         let (free_bytes, index) = gpus.iter().map(|gpu| (gpu.free_bytes, gpu.index)).max().unwrap_or_default();
         let lora_rank = starling_compute::memory::usual_lora().rank;
@@ -153,7 +163,7 @@ impl ModelPlans {
     /// Whether the model can be served, and trained in at least one of the ways.
     #[must_use]
     pub fn trains(&self) -> bool {
-        self.plans.iter().any(|plan| plan.fits && !matches!(plan.work, Work::Serving | Work::LlamaCpp))
+        self.plans.iter().any(|plan| plan.fits && matches!(plan.work, Work::Lora | Work::Full | Work::Job))
     }
 }
 
@@ -168,6 +178,7 @@ impl fmt::Display for ModelPlans {
                 Work::Lora => "LoRA of rank 16",
                 Work::Full => "Full fine-tuning",
                 Work::Job => "The job",
+                Work::Together => "Beside the other models",
             };
             write!(f, "\n  {work}: {text}.")
         })

@@ -23,12 +23,13 @@ pub use install::{
 pub use model_dir::{ModelDir, ModelDirError, ModelFiles, check_architecture, check_config};
 pub use nvml::{NvidiaMemory, WatchedNvidiaGpu};
 pub use parallelism::{Parallelism, ParallelismError, RemoteRanks, check_private};
-pub use plan::{Batch, Capacity, Plan, PlanInput, Sharing, usual_trainer};
+pub use plan::{BaseInput, BasePlan, Batch, Capacity, Plan, PlanInput, Sharing, usual_trainer};
 pub use python::{Placement, Python, caches};
 pub use sample_limit::SampleLimit;
 pub use starling_compute::Probe;
 pub use starling_machine::Process;
 pub use torch::{SmallerPasses, TorchStart, TorchTrainer, run_remote_rank};
 pub use vllm::{
-    SamplerError, SamplerMemory, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmFlags, VllmSampler, WHEEL_CUDA,
+    SamplerError, SamplerMemory, SamplerOptions, SamplerTimeouts, SamplerWeights, VllmFlags, VllmProcess, VllmSampler,
+    WHEEL_CUDA,
 };

@@ -8,10 +8,12 @@ mod shortage;
 mod sizes;
 #[cfg(test)]
 mod tests;
+mod together;
 
 pub use capacity::Capacity;
 pub use sampler::Batch;
 pub(crate) use sizes::offloading_saves;
+pub use together::{BaseInput, BasePlan};
 
 use crate::{Devices, Gpu, Parallelism};
 use serving::{Serving, numbered};
@@ -22,6 +24,9 @@ use starling_compute::memory::{Bytes, LEAST_TOKENS, Remedy, Shortage, usual_lora
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use std::fmt;
 
+/// The rank up to which vLLM always takes adapters without a restart. Its kernels compute the whole rank, whatever an
+/// adapter has.
+pub(crate) const USUAL_LORA_RANK: u32 = 16;
 /// A trainer is of use if samples of this length fit, and a KV cache if twice as many tokens do.
 const USEFUL_TOKENS: usize = 4096;
 /// Engines that could take turns run side by side only if samples of this length fit.
@@ -66,7 +71,7 @@ pub enum Sharing {
 }
 
 /// Where the engines run, and with how much memory. vLLM starts before a job is known, so nothing about the sampler
-/// depends on the trainer. Sizes are those of one process, and so of one GPU.
+/// of a lone model depends on its trainer. Sizes are those of one process, and so of one GPU.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     pub sharing: Sharing,
@@ -82,14 +87,18 @@ pub struct Plan {
     /// those of the plan are estimates.
     pub gpu_share: Option<f64>,
     pub batch: Batch,
+    /// The adapters of the usual rank that one of vLLM's batches may mix.
+    pub adapter_slots: u32,
     /// Tokens of the longest sequence that the KV cache holds, at most the model's context.
     pub context_len: usize,
     /// All that vLLM takes, with weights and KV cache.
     pub sampler_bytes: u64,
     /// What the trainer takes without activations.
     pub trainer_bytes: u64,
-    /// The most that it may allocate on a GPU on which vLLM runs at the same time.
+    /// The most that it may allocate on a GPU on which other engines stay.
     pub trainer_limit_bytes: Option<u64>,
+    /// Whether it waits in main memory between its steps.
+    pub trainer_leaves_gpu: bool,
     /// What is left for the activations and logits of the trainer's passes.
     pub activation_bytes: u64,
     /// The main memory that the activations of a long sample on a 4-bit base may take beside that.
@@ -108,7 +117,7 @@ struct Arrangement {
     /// The GPU that has the least memory free.
     fullest: Option<u32>,
     free_bytes: u64,
-    /// What the sampler holds of that while the trainer computes.
+    /// What other engines hold of that while the trainer computes.
     held_bytes: u64,
 }
 
@@ -225,26 +234,45 @@ impl Plan {
                 ..self
             };
         }
-        let trainer_bytes = way.trainer_bytes(input, sizes, spec);
-        let activation_bytes = way.room() - trainer_bytes;
         let taken_bytes =
             if way.sharing == Sharing::InTurns { host_bytes } else { former_bytes.max(HOST_PROCESSES_BYTES) };
-        let offloads = input.shape.is_int4 && serving.first.is_some();
+        self.trained_in(way, input, sizes, spec, taken_bytes)
+    }
+
+    /// With a trainer that fits in this `way`, while all engines have `taken_bytes` of main memory.
+    fn trained_in(
+        self,
+        way: &Arrangement,
+        input: &PlanInput<'_>,
+        sizes: &Sizes<'_>,
+        spec: &TrainerSpec,
+        taken_bytes: u64,
+    ) -> Self {
+        let trainer_bytes = way.trainer_bytes(input, sizes, spec);
+        let activation_bytes = way.room() - trainer_bytes;
+        let offloads = input.shape.is_int4 && !way.devices.is_cpu();
         let offload_bytes = if offloads { input.host_free_bytes.saturating_sub(taken_bytes) / 4 * 3 } else { 0 };
         let (sharing, trainer, longest_sample) =
             (way.sharing, Some(way.devices.clone()), sizes.longest_sample(activation_bytes, offload_bytes));
-        let shares_gpu = sharing == Sharing::SideBySide && serving.first.is_some();
+        let shares_gpu = sharing == Sharing::SideBySide && !way.devices.is_cpu();
         let trainer_limit_bytes = shares_gpu.then(|| way.room() - PROCESS_BYTES);
         Self {
             sharing,
             trainer,
             trainer_bytes,
             trainer_limit_bytes,
+            trainer_leaves_gpu: sharing == Sharing::InTurns,
             activation_bytes,
             offload_bytes,
             longest_sample,
             ..self
         }
+    }
+
+    /// Whether its trainer runs in the same way as that of `other`, and on samples that are as long or long enough.
+    pub(crate) fn trains_as_well_as(&self, other: &Self) -> bool {
+        (self.sharing, &self.trainer) == (other.sharing, &other.trainer)
+            && self.longest_sample >= other.longest_sample.min(LONG_TOKENS)
     }
 
     /// The trainer's ranks on all machines; 0 if it does not train.

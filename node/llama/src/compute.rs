@@ -4,12 +4,12 @@ use crate::{Gpu, LlamaOptions, LlamaSampler};
 use parking_lot::Mutex;
 use starling_checkpoint::ModelShape;
 use starling_compute::{
-    Capabilities, Compute, ComputeError, Engine, ModelSize, ModelWeights, Outlook, SmallFiles, StandIn, StepTrainer,
-    TrainerStart, TrainingMemory, UnusedGpu,
+    Capabilities, Compute, ComputeError, Engine, ModelNeed, ModelSize, ModelWeights, Outlook, SmallFiles, StandIn,
+    StepTrainer, TrainerStart, TrainingMemory, UnusedGpu,
 };
 use starling_protocol::PolicyVersion;
 use starling_protocol::job::TrainerSpec;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 /// Which models llama.cpp serves.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -29,7 +29,8 @@ pub struct WithLlama {
     gpu: Option<Gpu>,
     /// Of llama.cpp's device, when the node started.
     free_bytes: u64,
-    engines: Mutex<Vec<Weak<dyn Engine>>>,
+    /// Engines start one at a time, so that each finds what the others have left.
+    starting: Mutex<()>,
 }
 
 impl std::fmt::Debug for WithLlama {
@@ -43,14 +44,14 @@ impl WithLlama {
     #[must_use]
     pub fn new(other: Arc<dyn Compute>, preference: Preference, options: LlamaOptions, gpu: Option<&Gpu>) -> Self {
         let free_bytes = gpu.map_or_else(|| starling_machine::memory().free_bytes, |gpu| gpu.free_bytes);
-        Self { other, preference, options, gpu: gpu.cloned(), free_bytes, engines: Mutex::default() }
+        Self { other, preference, options, gpu: gpu.cloned(), free_bytes, starting: Mutex::default() }
     }
 
     /// Whether llama.cpp serves a model, and not the other engine.
     ///
     /// # Errors
     /// If neither can.
-    pub fn serves(&self, size: ModelSize<'_>, outlook: Outlook) -> Result<bool, ComputeError> {
+    pub fn serves(&self, size: ModelSize<'_>, outlook: &Outlook) -> Result<bool, ComputeError> {
         let own = self.options.plan(size, self.gpu.as_ref(), self.free_bytes, outlook.lora_rank);
         let is_int4 = ModelShape::from_json(size.config).is_ok_and(|shape| shape.is_int4);
         let is_better = self.gpu.is_some() && (is_int4 || !outlook.may_train && outlook.lora_rank.is_some());
@@ -60,6 +61,11 @@ impl WithLlama {
             (_, Ok(_), Err(_)) => Ok(true),
             (Preference::BeforeBuiltin, Err(error), Err(_)) | (Preference::AfterVllm, Err(_), Err(error)) => Err(error),
         }
+    }
+
+    /// The models that llama.cpp serves, and those of the other engine.
+    fn divide(&self, needs: &[ModelNeed]) -> (Vec<ModelNeed>, Vec<ModelNeed>) {
+        needs.iter().cloned().partition(|need| self.serves(need.size(), &need.outlook).unwrap_or(false))
     }
 }
 
@@ -72,16 +78,11 @@ impl Compute for WithLlama {
         outlook: Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
         let config = files.get("config.json").map_or(&[][..], Vec::as_slice);
-        // Engines start one at a time, so that each finds what the others have left.
-        let mut engines = self.engines.lock();
-        engines.retain(|engine| engine.upgrade().is_some_and(|engine| engine.failure().is_none()));
-        let others_bytes = engines.iter().filter_map(Weak::upgrade).map(|engine| engine.weights_bytes()).sum();
-        let engine = match self.serves(ModelSize { others_bytes, ..ModelSize::of(config, &weights.base) }, outlook)? {
-            true => Arc::new(LlamaSampler::start(&self.options, config, weights, version, outlook.lora_rank)?),
-            false => self.other.start_engine(files, weights, version, outlook)?,
-        };
-        engines.push(Arc::downgrade(&engine));
-        Ok(engine)
+        let _starting = self.starting.lock();
+        match self.serves(ModelSize::of(config, &weights.base), &outlook)? {
+            true => Ok(Arc::new(LlamaSampler::start(&self.options, config, weights, version, outlook.lora_rank)?)),
+            false => self.other.start_engine(files, weights, version, outlook),
+        }
     }
 
     fn start_trainer(
@@ -104,8 +105,22 @@ impl Compute for WithLlama {
     fn check_fit(&self, model: ModelSize<'_>, trainer: Option<&TrainerSpec>) -> Result<(), ComputeError> {
         match trainer {
             Some(_) => self.other.check_fit(model, trainer),
-            None => self.serves(model, Outlook::default()).map(drop),
+            None => self.serves(model, &Outlook::default()).map(drop),
         }
+    }
+
+    fn fits_together(&self, needs: &[ModelNeed]) -> bool {
+        let (own, others) = self.divide(needs);
+        if own.is_empty() {
+            return self.other.fits_together(needs);
+        }
+        // Each model has a process of llama.cpp to itself, so they share no weights.
+        let all: Vec<_> = own.into_iter().map(|need| ModelNeed { base: None, ..need }).chain(others.clone()).collect();
+        self.other.fits_together(&others) && ModelNeed::fit_side_by_side(self, &all)
+    }
+
+    fn reserve(&self, needs: &[ModelNeed]) {
+        self.other.reserve(&self.divide(needs).1);
     }
 
     fn capabilities(&self) -> Capabilities {

@@ -31,6 +31,7 @@ use super::Inner;
 use super::attempt::Attempt;
 use super::progress::ProgressLimit;
 use super::server_stats::ServerStats;
+use super::servers::LoadCalls;
 use crate::watch;
 use failover::{Losses, ShownWait};
 use output::Output;
@@ -54,6 +55,7 @@ pub struct Generation {
     state: State,
     output: Output,
     losses: Losses,
+    load_calls: LoadCalls,
     redraws: Redraws,
     move_timer: MoveTimer,
     /// The time of the last token or report of progress, or of the start.
@@ -91,6 +93,7 @@ impl Generation {
             state: State::Seeking,
             output: Output::default(),
             losses: Losses::default(),
+            load_calls: LoadCalls::default(),
             redraws: Redraws::default(),
             move_timer: MoveTimer::new(Instant::now()),
             progress_at: Instant::now(),

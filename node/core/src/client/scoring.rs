@@ -4,6 +4,7 @@
 
 use super::generation::GenerationError;
 use super::images::VISION_ENGINE;
+use super::servers::LoadCalls;
 use super::{Client, Inner};
 use crate::deadlines::Deadlines;
 use starling_protocol::codec::{decode, encode};
@@ -110,6 +111,7 @@ impl Inner {
     ) -> Result<T, GenerationError> {
         let (begun, has_image) = (Instant::now(), matches!(call, ScoringCall::ExpandImage { .. }));
         let (mut failures, mut too_old) = (BTreeMap::new(), BTreeSet::new());
+        let mut load_calls = LoadCalls::default();
         let mut wait_max = self.config.server_wait;
         let mut why = match has_image {
             true => format!("no live server of model {model} takes images: {VISION_ENGINE}"),
@@ -125,6 +127,9 @@ impl Inner {
                 let why =
                     format!("all servers of model {model} are of a release that cannot score prompts: update one");
                 return Err(GenerationError::Refused(why));
+            }
+            if server.is_none() {
+                self.ask_to_load(model, &mut load_calls);
             }
             if server.is_none_or(|s| failures.contains_key(&s)) {
                 // Each call carries all its tokens, so a long wait asks less often.
@@ -150,7 +155,11 @@ impl Inner {
                 }
             }
             let waited = begun.elapsed();
+            if self.is_restarting(model) {
+                wait_max = wait_max.max(self.config.silence_max);
+            }
             if waited >= wait_max {
+                why += &self.describe_unserved(model);
                 return Err(GenerationError::NoServer { model: model.clone(), waited, why });
             }
         }

@@ -1,14 +1,27 @@
 //! The servers that may take a completion.
 
 use super::{Client, Inner, Lease};
+use crate::runtime::spawn;
 use starling_protocol::assignment::{Assignment, Purpose};
+use starling_protocol::codec::encode;
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::record::NodeRecord;
+use starling_protocol::record::{Intake, NodeRecord, Role, UnservedModel};
 use starling_protocol::role::RoleSpec;
 use starling_protocol::roster::Level;
 use starling_protocol::volunteers::{ExcludedCalls, Exclusion, Volunteers};
-use starling_protocol::wire::{Generate, ModelAnnouncement};
+use starling_protocol::wire::{Generate, MEETING_REVISION, ModelAnnouncement, ScoringCall, Service};
 use starling_protocol::{EpisodeId, ModelName, NodeId};
+use std::time::Duration;
+use tokio::time::Instant;
+
+const ASK_TO_LOAD_EVERY: Duration = Duration::from_secs(3);
+
+/// How often a request has asked servers to load its model, and when it last did.
+#[derive(Debug, Default)]
+pub(super) struct LoadCalls {
+    last: Option<Instant>,
+    count: usize,
+}
 
 /// The servers that may take a completion.
 #[derive(Debug, Default)]
@@ -70,10 +83,49 @@ impl Inner {
         PermittedServers { on_trial, others, volunteers: Some(list), with_limited_share: Vec::new() }
     }
 
-    /// Whether an invited server is starting its engine for `model` again.
+    /// Why an invited server does not serve `model`. One that is starting its engine goes before the others.
+    pub(super) fn unserved(&self, model: &ModelName) -> Option<(NodeId, UnservedModel)> {
+        let of_server = |r: &NodeRecord| Some((r.node, r.unserved.iter().find(|it| it.model == *model)?.clone()));
+        self.core.invited().of_holders(of_server).into_iter().min_by_key(|(_, unserved)| !unserved.restarts)
+    }
+
+    /// Whether an invited server is starting its engine for `model`.
     pub(super) fn is_restarting(&self, model: &ModelName) -> bool {
-        let restarts = |r: &NodeRecord| r.unserved.iter().any(|it| it.model == *model && it.restarts).then_some(());
-        !self.core.invited().of_holders(restarts).is_empty()
+        self.unserved(model).is_some_and(|(_, unserved)| unserved.restarts)
+    }
+
+    /// [`Self::unserved`] as the end of a sentence.
+    pub(super) fn describe_unserved(&self, model: &ModelName) -> String {
+        self.unserved(model).map(|(server, it)| format!("; on {}, {}", server.short(), it.reason)).unwrap_or_default()
+    }
+
+    /// Asks a server to load `model`, unless this request has just done so. It asks one server after another until one
+    /// loads it, and then reminds that one.
+    pub(super) fn ask_to_load(&self, model: &ModelName, asked: &mut LoadCalls) {
+        if asked.last.is_some_and(|last| last.elapsed() < ASK_TO_LOAD_EVERY) {
+            return;
+        }
+        // Servers load the model of a running job unasked.
+        let Some(announced) = self.core.models().get(model).filter(|it| it.running_job.is_none()) else { return };
+        let can_load = |r: &NodeRecord| {
+            let is_working = r.has(Role::Server) && r.paused.is_none() && r.intake != Intake::Draining;
+            let is_loaded = r.models.iter().any(|hosted| hosted.model == *model);
+            let has_refused = r.unserved.iter().any(|unserved| unserved.model == *model);
+            let order = (has_refused, !announced.voters.contains(&r.node));
+            (is_working && !is_loaded && r.revision >= MEETING_REVISION).then_some((order, r.node))
+        };
+        let mut servers = self.core.invited().of_holders(can_load);
+        servers.sort_unstable();
+        let loading = self.unserved(model).filter(|(_, unserved)| unserved.restarts).map(|(server, _)| server);
+        let next = servers.iter().cycle().nth(asked.count).map(|(_, server)| *server);
+        let Some(server) = loading.or(next) else { return };
+        *asked = LoadCalls { last: Some(Instant::now()), count: asked.count + 1 };
+        // Any request loads a model, and this one computes nothing. The server's record tells the outcome.
+        let call = encode(&ScoringCall::Score { model: model.clone(), tokens: Vec::new(), from: 0, top: 1 });
+        let transport = self.core.transport().clone();
+        drop(spawn(async move {
+            let _refusal = transport.call(server, Service::Scoring, call.into(), ASK_TO_LOAD_EVERY).await;
+        }));
     }
 
     fn untrusted_among(&self, model: &ModelName, servers: &[NodeId]) -> Vec<NodeId> {

@@ -3,7 +3,7 @@
 use super::measure::measure;
 use super::{Hosting, until_paused};
 use crate::runtime::spawn;
-use starling_compute::{ComputeError, DevicePermit};
+use starling_compute::{ComputeError, DevicePermit, ModelSize};
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::job::TrainerSpec;
@@ -11,13 +11,17 @@ use starling_protocol::record::Fitness;
 use std::sync::Arc;
 
 impl Hosting {
-    /// Why this server does not start a trainer for `model` now, whatever the job.
+    /// Why this server does not start a trainer for `model` now.
     pub(crate) fn training_obstacle(&self, model: &ModelName) -> Option<String> {
+        self.admit();
+        if let Some(why) = self.memory_wait(model) {
+            return Some(why);
+        }
         let unfit = self.why_unfit(model).map(|why| format!("waiting for a server that can train the model: {why}"));
         unfit.or_else(|| self.troubles.lock().trainer_pause(model))
     }
 
-    /// Whether this server's device can train `model` with these settings.
+    /// Whether this server's device can train `model` with these settings, once no other job needs it.
     ///
     /// # Errors
     /// [`ComputeError::Memory`] with what it lacks, or why its engine does not take the model.
@@ -85,8 +89,10 @@ impl Hosting {
         let _one_at_a_time = self.measuring.lock().await;
         let Some(hosted) = self.get(&model) else { return };
         let size = self.size_of(&model, &hosted.config, hosted.base.manifest.len_bytes);
-        let memory = self.compute.training_memory(size, &trainer);
-        let alone: Option<DevicePermit> = if memory.is_ok_and(|m| m.fits() && !m.fits_twice()) {
+        let memory = |others_bytes| self.compute.training_memory(ModelSize { others_bytes, ..size }, &trainer);
+        let is_tight = memory(0).is_ok_and(|alone| alone.fits())
+            && memory(self.others_bytes(&model)).is_ok_and(|shared| !shared.fits_twice());
+        let alone: Option<DevicePermit> = if is_tight {
             let Ok(alone) = self.trainers.clone().try_write_owned() else { return };
             Some(Arc::new(alone))
         } else {
@@ -105,7 +111,8 @@ impl Hosting {
     }
 }
 
-/// The trainer's settings of the running job, or of the newest.
+/// The trainer's settings of the running job, or of the newest, or of the one from which the model was forked.
 pub(super) fn trainer_of(state: &ModelState) -> TrainerSpec {
-    state.running_job().or(state.jobs.last()).map_or_else(TrainerSpec::default, |job| job.spec.trainer_spec())
+    let own = state.running_job().or(state.jobs.last()).map(|job| job.spec.trainer_spec());
+    own.or_else(|| state.fork.as_ref().map(|fork| fork.source.spec.trainer_spec())).unwrap_or_default()
 }

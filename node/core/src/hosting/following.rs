@@ -73,27 +73,22 @@ impl Hosting {
 
     /// Serves the newest version of `model` whenever this node may. Never returns.
     pub(crate) async fn serve(self: Arc<Self>, services: Services, model: ModelName) {
-        let (groups, node) = (&services.groups, services.node());
+        let groups = &services.groups;
         let peers = || services.models.sources_of(&model);
         loop {
             let present = duty(&services, &model, None);
             let following = async {
                 match (present, groups.state(&model)) {
                     (Some(Duty::Member), Some(state)) => {
-                        let serves = |state: &ModelState| groups.serves(node, state);
                         let files = self.hold_jobs_files(&model, state.clone(), peers);
-                        futures::join!(
-                            self.clone().follow((model.clone(), Duty::Member), state, &services, serves),
-                            files
-                        );
+                        futures::join!(self.clone().follow((model.clone(), Duty::Member), state, &services), files);
                     }
                     (Some(Duty::Guest), _) => {
                         let (versions, state) = watch::channel(Arc::default());
-                        let serves = |state: &ModelState| groups.is_chosen(node, &state.servers);
                         tokio::select! {
                             biased;
                             () = ask_for_versions(&self, &services, &model, versions) => {}
-                            () = self.clone().follow((model.clone(), Duty::Guest), state, &services, serves) => {}
+                            () = self.clone().follow((model.clone(), Duty::Guest), state, &services) => {}
                         }
                     }
                     _ => std::future::pending().await,
@@ -103,11 +98,10 @@ impl Hosting {
                 biased;
                 () = until_changed(&services, &model, present) => true,
                 () = Box::pin(following) => false,
+                () = self.supervise() => false,
             };
-            if self.get(&model).is_some() {
-                tracing::info!(%model, "no longer served here");
-                self.change(|models| drop(models.remove(&model)));
-            }
+            self.candidates.lock().all.remove(&model);
+            self.unload(&model);
             self.set_unfit(&model, None);
             if present.is_some() {
                 groups.published().set(&model, None);

@@ -26,6 +26,8 @@ const STOP_AFTER_END: Duration = Duration::from_secs(5);
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 /// Most alternatives reported for one token.
 const TOP_LOGPROBS_MAX: u8 = 20;
+/// The most steps by which an episode's oldest version lies before the step that trains it.
+const STALENESS_MAX: u32 = 8;
 pub(super) const NO_VISION: &str = "this server's engine takes no images";
 
 impl Hosting {
@@ -48,6 +50,10 @@ impl Hosting {
             },
             false => None,
         };
+        // A training episode may outlast its job, and must not keep the model from making room then.
+        if req.priority == 0 {
+            self.note_request(&req.model, self.get(&req.model).is_some());
+        }
         if req.priority > 0 && req.can_move && self.competes_with_trainer(&req.model) {
             let _caller_is_gone = send.send(encode(&GenerateFrame::Progress(Delay::SharedDevice)).into()).await;
         }
@@ -67,7 +73,10 @@ impl Hosting {
         let mut turn = TurnSoFar::new(&req, hosted.engine.numeric_class());
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
         let (delays, mut delayed) = mpsc::channel(1);
-        let priority = req.queue_priority();
+        let priority = match hosted.engine.shares_queue() {
+            true => relative_priority(req.priority, req.tie_break, hosted.version),
+            false => req.queue_priority(),
+        };
         let sampling = SamplingParams {
             temperature: req.temperature,
             top_p: req.top_p,
@@ -195,6 +204,16 @@ impl Hosting {
         let _ = send.send(encode(&end).into()).await;
         Ok(())
     }
+}
+
+/// [`Generate::queue_priority`] counted from the `served` version, so that the youngest job does not always go first.
+fn relative_priority(priority: u32, tie_break: u8, served: PolicyVersion) -> u32 {
+    let step = match priority {
+        0 => return 0,
+        1 => 1 + u32::from(tie_break),
+        later => later.saturating_add(STALENESS_MAX),
+    };
+    step.saturating_sub(u32::try_from(served.steps()).unwrap_or(u32::MAX)).max(1)
 }
 
 /// Awaits `work`, and tells the caller of the `delay` meanwhile. `None` if the caller goes away first.
@@ -332,5 +351,18 @@ impl TurnSoFar {
             receipt.sign_masked(signer, self.episode, &sampled, start, logprobs);
         }
         receipt
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn jobs_of_any_age_have_equal_priorities_and_their_steps_keep_their_order() {
+        assert_eq!(relative_priority(20, 21, PolicyVersion(20)), relative_priority(900, 255, PolicyVersion(900)));
+        let queue = [(0, 0), (1, 3), (1, 8), (2, 9), (3, 10)];
+        let priorities = queue.map(|(priority, tie_break)| relative_priority(priority, tie_break, PolicyVersion(3)));
+        assert!(priorities.is_sorted_by(|a, b| a < b), "{priorities:?}");
     }
 }

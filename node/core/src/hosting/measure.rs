@@ -71,6 +71,7 @@ pub(crate) async fn measure(
     let StandIn { config, weights, share } =
         made.unwrap_or_else(|| StandIn { config: config.to_vec(), weights: weights.into(), share: 1.0 });
     let start = TrainerStart {
+        model: None,
         weights,
         optimizer_state: None,
         reference: None,

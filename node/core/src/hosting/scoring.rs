@@ -64,6 +64,7 @@ impl Hosting {
     ) -> Result<Vec<u32>, ScoringReply> {
         let _place = if services.invited.has_for(model, caller) { None } else { self.places.take(caller).await };
         let image = services.rollouts.image(image, &[caller]).await.map_err(|e| refused(true, e))?;
+        self.note_request(model, self.get(model).is_some());
         let hosted = self.get(model).ok_or_else(|| refused(true, self.not_served(model)))?;
         let tokens = hosted.engine.vision().ok_or_else(|| refused(true, NO_VISION))?.expand(image);
         drop(hosted);
@@ -74,6 +75,11 @@ impl Hosting {
     }
 
     async fn score(&self, model: &ModelName, tokens: Vec<u32>, from: usize, top: u8) -> Result<Scores, ScoringReply> {
+        // A call without tokens only asks for the model to be loaded.
+        self.note_request(model, !tokens.is_empty() && self.get(model).is_some());
+        if tokens.is_empty() {
+            return Err(refused(false, "field `tokens`: expected at least one, got none"));
+        }
         if !(1..=SCORED_TOP_MAX).contains(&top) {
             return Err(refused(false, format!("field `top`: expected 1 to {SCORED_TOP_MAX}, got {top}")));
         }

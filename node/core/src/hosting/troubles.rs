@@ -45,7 +45,21 @@ impl Troubles {
         self.unserved.values()
     }
 
-    /// Notes why the server cannot serve `model` at all. Returns whether that is news.
+    pub(super) fn why_unserved(&self, model: &ModelName) -> Option<UnservedModel> {
+        self.unserved.get(model).cloned()
+    }
+
+    /// Notes why an engine for `model` is starting, unless a reason for that is known. Returns whether that is news.
+    pub(super) fn note_loading(&mut self, model: &ModelName, why: &str) -> bool {
+        let is_news = self.unserved.get(model).is_none_or(|known| !known.restarts);
+        if is_news {
+            let loading = UnservedModel { model: model.clone(), reason: why.to_owned(), restarts: true };
+            self.unserved.insert(model.clone(), loading);
+        }
+        is_news
+    }
+
+    /// Notes why the server starts no engine for `model`. Returns whether that is news.
     pub(super) fn note_unfit(&mut self, model: &ModelName, reason: String) -> bool {
         let now = UnservedModel { model: model.clone(), reason, restarts: false };
         self.unserved.insert(model.clone(), now.clone()) != Some(now)

@@ -222,7 +222,8 @@ impl Leader {
     }
 
     /// Waits until the device is not being measured, and the trainer of a former term or job has freed its memory.
-    async fn place_for_trainer(&self) -> DevicePermit {
+    /// Fails if other jobs have the memory for a trainer of the model, whose `config.json` this is.
+    async fn place_for_trainer(&self, config: &[u8]) -> Result<DevicePermit, errors::TermError> {
         let measured = self.context.trainers.clone();
         let not_measured = match measured.clone().try_read_owned() {
             Ok(guard) => guard,
@@ -238,7 +239,11 @@ impl Leader {
                 self.trainer.clone().lock_owned().await
             }
         };
-        Arc::new((not_measured, sole))
+        let LeaderContext { hosting, services, .. } = &self.context;
+        let waiting = || self.doing("waiting for the device: the trainer of another job is shutting down");
+        hosting.await_departing_trainers(&self.model, waiting).await;
+        let memory = hosting.admit_trainer(services, &self.model, config).ok_or(errors::TermError::Displaced)?;
+        Ok(Arc::new((not_measured, memory, sole)))
     }
 
     fn note_claimed(&self) {

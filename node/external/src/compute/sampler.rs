@@ -1,9 +1,10 @@
-//! The replicas of vLLM as one of the node's engines. If one fails, all are restarted.
+//! The replicas of vLLM for one base, and a model on them as one of the node's engines. If one fails, all are restarted.
 
+use super::card::{Booking, Member};
 use super::external;
 use super::routing::Router;
 use super::turns::Sleeper;
-use crate::{ModelDir, Python, SamplerError, SamplerMemory, SamplerOptions, SamplerWeights, VllmSampler};
+use crate::{ModelDir, Python, SamplerError, SamplerOptions, SamplerWeights, VllmProcess, VllmSampler};
 use parking_lot::Mutex;
 use starling_compute::{
     ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelWeights, PromptImages, ScoreRequest,
@@ -20,19 +21,23 @@ const REDUCTIONS_MAX: usize = 3;
 const SEQUENCES_TO_SPARE: usize = 16;
 
 #[derive(Debug)]
-pub(super) struct Sampler {
+pub(super) struct Replicas {
+    pub(super) booking: Arc<Booking>,
     /// At least one.
-    replicas: Vec<VllmSampler>,
-    router: Router,
+    processes: Vec<Arc<VllmProcess>>,
     python: Python,
     files: SmallFiles,
     /// The served base by its hash: adapters on it are swapped without a reload.
     base: Mutex<(Hash, Arc<ModelDir>)>,
-    /// All that vLLM takes of a device, with its KV cache.
-    memory_bytes: u64,
-    /// Whether its plan has left room for a trainer.
-    pub(super) may_train: bool,
-    has_own_gpus: bool,
+}
+
+#[derive(Debug)]
+pub(super) struct Sampler {
+    pub(super) shared: Arc<Replicas>,
+    member: Arc<Member>,
+    /// The model in each of the processes.
+    replicas: Vec<VllmSampler>,
+    router: Router,
 }
 
 /// Calls `work` for all `items` at the same time: a start or a reload takes minutes.
@@ -57,6 +62,7 @@ fn start_fitting(
         let started = for_all(&replicas, |options| VllmSampler::start(options.clone(), first, version.0));
         let why = match started.into_iter().collect::<Result<Vec<_>, _>>() {
             Ok(started) => return Ok(started),
+            Err(why) if planned[0].retired.is_cancelled() => return Err(why),
             Err(why) => why,
         };
         let takes_images = replicas[0].image_token(&first.base).is_some();
@@ -94,26 +100,34 @@ impl Sampler {
         files: &SmallFiles,
         weights: &ModelWeights,
         version: PolicyVersion,
-        memory_bytes: u64,
-        may_train: bool,
+        member: Arc<Member>,
     ) -> Result<Self, ComputeError> {
         let python = replicas[0].python.clone();
-        let has_own_gpus = matches!(replicas[0].memory, SamplerMemory::Share(_));
         let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
         let replicas = start_fitting(replicas, &first, version).map_err(external)?;
         tracing::info!("vLLM serves contexts of up to {} tokens", replicas[0].context_len());
         let base = Mutex::new((weights.base.files_hash, base));
-        Ok(Self {
-            replicas,
-            router: Router::new(),
-            python,
-            files: files.clone(),
-            base,
-            memory_bytes,
-            may_train,
-            has_own_gpus,
-        })
+        let processes = replicas.iter().map(|vllm| vllm.process().clone()).collect();
+        let shared = Replicas { booking: member.booking.clone(), processes, python, files: files.clone(), base };
+        Ok(Self { shared: Arc::new(shared), member, replicas, router: Router::new() })
+    }
+
+    /// Serves a model in processes that have its base already.
+    pub(super) fn join(
+        shared: Arc<Replicas>,
+        weights: &ModelWeights,
+        version: PolicyVersion,
+        member: Arc<Member>,
+    ) -> Result<Self, ComputeError> {
+        let (hash, base) = shared.base.lock().clone();
+        if hash != weights.base.files_hash {
+            return Err(ComputeError::External("the vLLM that it shares has not loaded its base yet".into()));
+        }
+        let first = SamplerWeights { base, adapters: weights.adapters.clone() };
+        let added = for_all(&shared.processes, |process| process.add(&first, version.0));
+        let replicas = added.into_iter().collect::<Result<_, _>>().map_err(external)?;
+        Ok(Self { shared, member, replicas, router: Router::new() })
     }
 
     fn queues(&self) -> impl Iterator<Item = usize> {
@@ -142,10 +156,12 @@ impl Engine for Sampler {
     }
 
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
-        let (mut served, hash) = (self.base.lock(), weights.base.files_hash);
+        let (mut served, hash) = (self.shared.base.lock(), weights.base.files_hash);
         let base = match served.0 == hash {
             true => served.1.clone(),
-            false => ModelDir::create(&self.python, &self.files, &weights.base.files).map_err(external)?,
+            false => {
+                ModelDir::create(&self.shared.python, &self.shared.files, &weights.base.files).map_err(external)?
+            }
         };
         let next = SamplerWeights { base, adapters: weights.adapters.clone() };
         for_all(&self.replicas, |vllm| vllm.swap_weights(&next, version.0))
@@ -156,7 +172,15 @@ impl Engine for Sampler {
     }
 
     fn shares_device_with_trainer(&self) -> bool {
-        !self.has_own_gpus
+        self.member.booking.plan.gpu_share.is_none()
+    }
+
+    fn is_outdated(&self) -> bool {
+        self.member.outdated.is_cancelled()
+    }
+
+    fn shares_queue(&self) -> bool {
+        self.replicas[0].shares_process()
     }
 
     fn failure(&self) -> Option<String> {
@@ -172,7 +196,7 @@ impl Engine for Sampler {
     }
 
     fn weights_bytes(&self) -> u64 {
-        self.memory_bytes
+        self.member.booking.plan.device_bytes()
     }
 
     fn queue(&self) -> usize {
@@ -213,13 +237,19 @@ impl Vision for Sampler {
     }
 }
 
+impl Replicas {
+    pub(super) fn are_running(&self) -> bool {
+        !self.processes.iter().any(|process| process.has_ended())
+    }
+}
+
 /// A sampler that cannot sleep or wake reports a failure, and is restarted.
-impl Sleeper for Sampler {
+impl Sleeper for Replicas {
     fn sleep(&self) {
-        for_all(&self.replicas, VllmSampler::sleep);
+        for_all(&self.processes, |process| process.sleep());
     }
 
     fn wake(&self) {
-        for_all(&self.replicas, VllmSampler::wake);
+        for_all(&self.processes, |process| process.wake());
     }
 }

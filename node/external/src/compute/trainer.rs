@@ -2,16 +2,16 @@
 
 use super::bad_batch::BadBatch;
 use super::external;
-use super::sampler::Sampler;
-use super::turns::Samplers;
+use super::residents::{ResidentTrainer, Residents};
 use crate::torch::SmallerPasses;
-use crate::{ModelDir, Placement, Python, RemoteRanks, SampleLimit, TorchStart, TorchTrainer};
+use crate::{ModelDir, Placement, Plan, Python, RemoteRanks, SampleLimit, TorchStart, TorchTrainer};
 use parking_lot::Mutex;
 use starling_compute::train::shared::{GradientSum, SharedWork};
 use starling_compute::{
     BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, Stepped, TrainError, TrainerConfig, TrainerStart,
     WeightFiles,
 };
+use starling_protocol::ModelName;
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::shared_step::Ability;
@@ -19,30 +19,33 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
 
+/// What the former trainers of a model have left for the next one.
+#[derive(Debug, Default)]
+pub(super) struct Setbacks {
+    bad_batch: BadBatch,
+    /// The limit of a pass since ranks ran out of memory.
+    smaller_passes: Mutex<Option<SmallerPasses>>,
+}
+
 /// What a trainer needs besides its weights.
 pub(super) struct Setup {
+    pub(super) model: Option<ModelName>,
+    pub(super) plan: Plan,
     pub(super) python: Python,
     pub(super) placement: Placement,
     pub(super) remote: Option<RemoteRanks>,
-    pub(super) memory_bytes: Option<u64>,
-    pub(super) offload_bytes: u64,
     pub(super) config: TrainerConfig,
     pub(super) files: SmallFiles,
     pub(super) limit: Option<SampleLimit>,
-    pub(super) bad_batch: Arc<BadBatch>,
-    /// What [`TorchTrainer::smaller_passes`] of an earlier trainer said.
-    pub(super) smaller_passes: Arc<Mutex<Option<SmallerPasses>>>,
-    /// The samplers that it takes turns with, if the GPU does not hold both.
-    pub(super) turns: Option<Arc<Samplers<Sampler>>>,
+    pub(super) setbacks: Arc<Setbacks>,
+    pub(super) residents: Arc<Residents>,
 }
 
 pub(super) struct Trainer {
-    /// Once it is lost, the reason.
-    torch: Result<TorchTrainer, String>,
+    resident: Arc<ResidentTrainer>,
     name: String,
-    smaller_passes: Arc<Mutex<Option<SmallerPasses>>>,
-    bad_batch: Arc<BadBatch>,
-    turns: Option<Arc<Samplers<Sampler>>>,
+    setbacks: Arc<Setbacks>,
+    residents: Arc<Residents>,
 }
 
 fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
@@ -52,23 +55,12 @@ fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
 impl Setup {
     /// Whatever keeps a trainer from starting is no fault of a batch.
     pub(super) fn start(self, start: &TrainerStart, stop: Arc<AtomicBool>) -> Result<Trainer, ComputeError> {
-        let Self {
-            python,
-            placement,
-            remote,
-            memory_bytes,
-            offload_bytes,
-            mut config,
-            files,
-            limit,
-            bad_batch,
-            smaller_passes,
-            turns,
-        } = self;
-        if let Some(SmallerPasses { tokens, bytes }) = *smaller_passes.lock() {
+        let Self { model, plan: first_plan, python, placement, remote, mut config, files, limit, setbacks, residents } =
+            self;
+        if let Some(SmallerPasses { tokens, bytes }) = *setbacks.smaller_passes.lock() {
             tracing::warn!(tokens, "a rank has run out of memory before, so passes are smaller and checkpointed");
             (config.micro_batch_tokens, config.gradient_checkpointing) = (tokens, true);
-            config.activation_bytes = config.activation_bytes.into_iter().chain(bytes).min();
+            config.activation_bytes = bytes;
         }
         let directory = |weights: &WeightFiles| ModelDir::create(&python, &files, &weights.files).map_err(lost);
         let base = directory(&start.weights.base)?;
@@ -77,65 +69,69 @@ impl Setup {
         let reference = reference.transpose()?;
         let optimizer_state = start.optimizer_state.as_ref().and_then(|state| state.files.values().next().cloned());
         let adapters = start.weights.adapters.clone();
-        let start = TorchStart {
-            offload_bytes,
-            former_adapters: start.weights.base.adapters.clone(),
-            python,
-            placement,
-            remote,
-            memory_bytes,
-            config,
-            base,
-            adapters,
-            optimizer_state,
-            reference,
-            stop,
-        };
-        let torch = match &turns {
-            Some(turns) => turns.asleep(|| TorchTrainer::start(start).and_then(|mut it| it.offload().map(|()| it))),
-            None => TorchTrainer::start(start),
-        };
-        let torch = torch.map_err(lost)?;
-        let tokens = torch.longest_sample();
-        tracing::info!("PyTorch trains on samples of up to {tokens} tokens");
-        limit.inspect(|limit| limit.write(tokens));
-        Ok(Trainer { name: torch.numeric_class().to_owned(), torch: Ok(torch), bad_batch, smaller_passes, turns })
+        let resident = ResidentTrainer::new(model, first_plan.clone());
+        residents.add(&resident);
+        let name = residents.in_turn(&resident, |torch, plan| {
+            if plan.trainer != first_plan.trainer {
+                return Err(ComputeError::TrainerLost(super::residents::MOVED.into()));
+            }
+            // On a GPU the trainer measures what is left.
+            let planned = placement.devices.is_cpu().then_some(plan.activation_bytes);
+            config.activation_bytes = config.activation_bytes.into_iter().chain(planned).min();
+            let start = TorchStart {
+                offload_bytes: plan.offload_bytes,
+                former_adapters: start.weights.base.adapters.clone(),
+                python,
+                placement,
+                remote,
+                memory_bytes: plan.trainer_limit_bytes,
+                config,
+                base,
+                adapters,
+                optimizer_state,
+                reference,
+                stop,
+            };
+            let started = TorchTrainer::start(start).map_err(lost)?;
+            let tokens = started.longest_sample();
+            tracing::info!("PyTorch trains on samples of up to {tokens} tokens");
+            limit.filter(|_| *plan == first_plan).inspect(|limit| limit.write(tokens));
+            let name = started.numeric_class().to_owned();
+            *torch = Ok(started);
+            Ok(name)
+        })?;
+        Ok(Trainer { resident, name, setbacks, residents })
     }
 }
 
 impl Trainer {
-    /// Calls `work`, in a turn of its own if `computes` and the GPU is used in turns.
+    /// Calls `work`, in a turn of its own if it `computes`.
     fn run<T>(
-        &mut self,
+        &self,
         computes: bool,
         work: impl FnOnce(&mut TorchTrainer) -> Result<T, TrainError>,
     ) -> Result<T, ComputeError> {
-        let turns = self.turns.as_ref().filter(|_| computes);
-        let run = || {
-            let torch = self.torch.as_mut().map_err(|why| ComputeError::TrainerLost(why.as_str().into()))?;
-            let done = match work(torch) {
+        let run = |torch: &mut Result<TorchTrainer, String>| {
+            let running = torch.as_mut().map_err(|why| ComputeError::TrainerLost(why.as_str().into()))?;
+            match work(running) {
                 Err(cause @ TrainError::Lost { .. }) => {
-                    torch.smaller_passes().inspect(|smaller| *self.smaller_passes.lock() = Some(*smaller));
+                    running.smaller_passes().inspect(|smaller| *self.setbacks.smaller_passes.lock() = Some(*smaller));
+                    *torch = Err(cause.to_string());
                     Err(lost(cause))
                 }
-                done => turns.map_or(Ok(()), |_| torch.offload()).map_err(lost).and(done.map_err(external)),
-            };
-            // Its process must have left the GPU before the samplers wake.
-            if let Err(ComputeError::TrainerLost(why)) = &done {
-                self.torch = Err(why.to_string());
+                done => done.map_err(external),
             }
-            done
         };
-        match turns {
-            Some(turns) => turns.asleep(run),
-            None => run(),
+        match computes {
+            true => self.residents.in_turn(&self.resident, |torch, _| run(torch)),
+            false => run(&mut self.resident.torch.lock()),
         }
     }
 }
 
 impl BlockingTrainer for Trainer {
     fn step(&mut self, input: &StepInput, shared: Option<&mut SharedWork>) -> Result<Stepped, ComputeError> {
-        let bad_batch = self.bad_batch.clone();
+        let bad_batch = &self.setbacks.bad_batch;
         bad_batch.check(&input.samples).map_err(|why| ComputeError::External(why.into()))?;
         self.run(true, |torch| {
             let start = Instant::now();

@@ -1,6 +1,6 @@
-//! A GPU that samplers and a trainer use in turns.
+//! A GPU that samplers and trainers use in turns.
 
-use parking_lot::Mutex;
+use parking_lot::{FairMutex, Mutex};
 use std::sync::{Arc, Weak};
 
 /// A sampler that can leave its GPU for a while.
@@ -14,12 +14,12 @@ pub(super) trait Sleeper {
 pub(super) struct Samplers<S> {
     running: Mutex<Vec<Weak<S>>>,
     /// Held during a trainer's turn, and while a sampler starts and takes its memory.
-    gpu: Mutex<()>,
+    gpu: FairMutex<()>,
 }
 
 impl<S> Default for Samplers<S> {
     fn default() -> Self {
-        Self { running: Mutex::default(), gpu: Mutex::default() }
+        Self { running: Mutex::default(), gpu: FairMutex::default() }
     }
 }
 
@@ -28,14 +28,17 @@ impl<S: Sleeper> Samplers<S> {
         self.running.lock().iter().filter_map(Weak::upgrade).collect()
     }
 
-    /// Starts a sampler between two turns of a trainer.
-    pub(super) fn start<E>(&self, start: impl FnOnce() -> Result<S, E>) -> Result<Arc<S>, E> {
+    /// Calls `start` between two turns of a trainer.
+    pub(super) fn between_turns<T>(&self, start: impl FnOnce() -> T) -> T {
         let _gpu = self.gpu.lock();
-        let sampler = Arc::new(start()?);
+        start()
+    }
+
+    /// Adds a sampler that has started [between two turns](Self::between_turns).
+    pub(super) fn add(&self, sampler: &Arc<S>) {
         let mut running = self.running.lock();
         running.retain(|sampler| sampler.strong_count() > 0);
-        running.push(Arc::downgrade(&sampler));
-        Ok(sampler)
+        running.push(Arc::downgrade(sampler));
     }
 
     /// Calls `work` while all samplers sleep. It must have left the GPU when it returns.
@@ -67,16 +70,18 @@ mod tests {
     fn samplers_sleep_through_a_turn_and_none_starts_within_it() {
         let (samplers, events) = (Samplers::default(), Arc::new(Mutex::new(Vec::new())));
         let start = |name| {
-            samplers.start(|| {
+            samplers.between_turns(|| {
                 events.lock().push(format!("{name} starts"));
-                Ok::<_, ()>(Recorded(name, events.clone()))
+                let sampler = Arc::new(Recorded(name, events.clone()));
+                samplers.add(&sampler);
+                sampler
             })
         };
         let _first = start("a");
         drop(start("ended"));
         std::thread::scope(|scope| {
             samplers.asleep(|| {
-                scope.spawn(|| start("b").is_ok());
+                scope.spawn(|| drop(start("b")));
                 std::thread::sleep(std::time::Duration::from_millis(50));
                 events.lock().push("training".into());
             });

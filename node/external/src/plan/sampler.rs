@@ -45,6 +45,7 @@ pub(super) fn plan<'a>(
     serving: &Serving<'_>,
 ) -> Result<(Sizes<'a>, Plan), Shortage> {
     let most = Batch::most(serving.first);
+    let sizes = sizes.with_spare_slots(serving.free_bytes);
     let with = |sequences| {
         let sizes = sizes.with_batch(Batch { sequences, ..most });
         with_batch(input, &sizes, serving).map(|plan| (sizes, plan))
@@ -97,10 +98,12 @@ fn with_batch(input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>) -
         kv_cache_bytes,
         gpu_share,
         batch: sizes.batch,
+        adapter_slots: sizes.adapter_slots,
         context_len,
         sampler_bytes: sizes.sampler() + kv_cache_bytes,
         trainer_bytes: 0,
         trainer_limit_bytes: None,
+        trainer_leaves_gpu: false,
         activation_bytes: 0,
         offload_bytes: 0,
         longest_sample: 0,

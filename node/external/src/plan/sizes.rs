@@ -5,7 +5,7 @@
 
 use super::cache::Cache;
 use super::sampler::{EPISODE_TOKENS, STEP_EPISODES};
-use super::{Batch, PlanInput};
+use super::{Batch, PlanInput, USEFUL_TOKENS, USUAL_LORA_RANK};
 use starling_checkpoint::ModelShape;
 use starling_compute::memory::TrainerTensors;
 use starling_protocol::job::{TrainerSpec, WeightDtype};
@@ -25,8 +25,10 @@ const SAMPLED_LOGIT_BYTES: u64 = 10;
 /// Logits that the trainer has at a time, and the bytes of each with its probability and their gradients.
 const LOGITS_CHUNK: u64 = 1 << 26;
 const LOGIT_BYTES: u64 = 24;
-/// vLLM has slots for two adapters, usually of rank 16.
-const SAMPLER_RANKS: u32 = 2 * 16;
+/// Adapters of further models may take this part of the memory that vLLM has beyond a useful KV cache.
+const SPARE_SLOTS_DIVISOR: u64 = 32;
+/// The most models for which vLLM has slots. The requests of more take turns.
+const SLOTTED_MODELS_MAX: u64 = 4;
 /// About the most that the two sides of one matrix sum to, in units of the hidden size.
 const MATRIX_WIDTHS: u64 = 5;
 
@@ -52,6 +54,8 @@ pub(super) struct Sizes<'a> {
     /// Whether a GPU has no bf16, so that the trainer's layers are not compiled, and compute their attention in f32.
     emulates_bf16: bool,
     pub(super) batch: Batch,
+    /// A model takes two, as completions of its previous version end beside those of the current one.
+    pub(super) adapter_slots: u32,
 }
 
 fn product<const N: usize>(factors: [u64; N]) -> u64 {
@@ -89,6 +93,7 @@ impl<'a> Sizes<'a> {
             is_on_cpu: input.gpus.is_empty(),
             emulates_bf16: value_bytes == 2 && input.gpus.iter().any(|gpu| gpu.compute_capability < (8, 0)),
             batch: Batch::most(input.gpus.first()),
+            adapter_slots: 2,
         }
     }
 
@@ -100,11 +105,19 @@ impl<'a> Sizes<'a> {
         Self { batch, ..*self }
     }
 
+    /// With slots for further models, as far as they take little of `free_bytes`.
+    pub(super) fn with_spare_slots(&self, free_bytes: u64) -> Self {
+        let spare_bytes = free_bytes.saturating_sub(sum([self.sampler(), self.kv_cache(2 * USEFUL_TOKENS)]));
+        let model_bytes = product([self.adapted(2 * USUAL_LORA_RANK, u64::MAX), self.value_bytes]).max(1);
+        let models = (1 + spare_bytes / SPARE_SLOTS_DIVISOR / model_bytes).min(SLOTTED_MODELS_MAX);
+        Self { adapter_slots: 2 * u32::try_from(models).unwrap_or(1), ..*self }
+    }
+
     pub(super) fn served_weights(&self) -> u64 {
         self.weights() / self.shards
     }
 
-    fn weights(&self) -> u64 {
+    pub(super) fn weights(&self) -> u64 {
         sum([product([self.parameters, self.value_bytes]), self.packed_bytes])
     }
 
@@ -116,7 +129,7 @@ impl<'a> Sizes<'a> {
         let layer = product([pass_tokens as u64, sum([4 * hidden, mlp.saturating_mul(3)]), self.value_bytes]);
         let scored = product([self.within(SCORED_ROWS.min(pass_tokens)), vocab, self.value_bytes]);
         let pass = layer.max(scored).max(product([sequences as u64, vocab, SAMPLED_LOGIT_BYTES]));
-        let adapters = product([self.adapted(SAMPLER_RANKS, u64::MAX), self.value_bytes]);
+        let adapters = product([self.adapted(self.adapter_slots * USUAL_LORA_RANK, u64::MAX), self.value_bytes]);
         let own = if self.is_on_cpu {
             process(self.shards)
         } else {
@@ -172,7 +185,7 @@ impl<'a> Sizes<'a> {
     }
 
     /// PyTorch keeps them in main memory, in the precision in which they were published.
-    fn former_versions(&self, spec: &TrainerSpec) -> u64 {
+    pub(super) fn former_versions(&self, spec: &TrainerSpec) -> u64 {
         product([self.tensors(spec).former, if spec.dtype == WeightDtype::Bf16 { 2 } else { 4 }])
     }
 

@@ -258,3 +258,54 @@ fn a_volunteer_gets_the_whole_gpu_and_a_large_one_larger_batches() {
     assert_eq!(plan(&[Gpu { name: "NVIDIA A100".into(), ..large[0].clone() }], false).batch.pass_tokens, 2048);
     assert_eq!(plan(&gpus(&[12]), false).batch, Batch { sequences: 32, pass_tokens: 2048 });
 }
+
+/// The plan for bases with so many LoRA jobs each.
+fn together(bases: &[(&Model, usize)], gpus: &[Gpu], host_gib: u64) -> Option<Vec<BasePlan>> {
+    let lora = lora();
+    let bases = bases
+        .iter()
+        .map(|(model, jobs)| BaseInput { input: input(model, &lora, gpus, host_gib), trainers: vec![&lora; *jobs] });
+    BasePlan::together(&bases.collect::<Vec<_>>())
+}
+
+#[test]
+fn a_second_job_or_a_teacher_on_24_gb_leaves_the_first_vllm_as_it_is_if_main_memory_allows_turns() {
+    let (student, teacher, card) = (qwen3(2048, 28, 1721), qwen3(1024, 28, 596), gpus(&[24]));
+    let alone = together(&[(&student, 1)], &card, 64).unwrap().remove(0).serving;
+    assert_eq!(alone.adapter_slots, 8);
+    for bases in [&[(&student, 2)][..], &[(&student, 4)], &[(&student, 1), (&teacher, 0)]] {
+        let plan = together(bases, &card, 64).unwrap().remove(0);
+        assert_eq!((&plan.serving, plan.trainers[0].sharing), (&alone, Sharing::InTurns));
+    }
+    let tight = together(&[(&student, 2)], &card, 16).unwrap().remove(0);
+    assert!(tight.serving.kv_cache_bytes < alone.kv_cache_bytes && tight.trainers[0].sharing == Sharing::SideBySide);
+    assert_eq!(together(&[(&student, 4)], &card, 16), None);
+    assert_eq!(together(&[(&qwen3_8b(), 0), (&qwen3_8b(), 0)], &card, 64), None);
+}
+
+#[test]
+fn several_bases_and_trainers_never_take_more_than_is_free() {
+    let (large, small) = (qwen3_4b(), qwen3(1024, 28, 596));
+    let mut seen = Vec::new();
+    for (gib, cards, jobs) in (8..100).flat_map(|gib| (0..9).map(move |case| (gib, case / 3, case % 3))) {
+        let gpus = gpus(&vec![gib; cards]);
+        let Some(plans) = together(&[(&large, jobs), (&small, 1)], &gpus, 2 * gib) else { continue };
+        let free = gpus.first().map_or(2 * gib * GIB, |gpu| gpu.free_bytes);
+        let samplers: u64 = plans.iter().map(|plan| plan.serving.sampler_bytes).sum();
+        let waiting = |plan: &Plan| if plan.trainer_leaves_gpu { GIB } else { plan.trainer_bytes };
+        let trainers = || plans.iter().flat_map(|plan| &plan.trainers);
+        let all_waiting: u64 = trainers().map(waiting).sum();
+        for plan in trainers() {
+            let (beside_trainer, beside_samplers) = match plan.sharing {
+                Sharing::SideBySide => (samplers, all_waiting),
+                Sharing::InTurns => (2 * GIB, all_waiting),
+                Sharing::SeparateGpus | Sharing::ServeOnly => (0, 0),
+            };
+            let computing = plan.trainer_bytes + plan.activation_bytes + all_waiting - waiting(plan);
+            assert!(computing + beside_trainer <= free && samplers + beside_samplers <= free, "{gib} GB: {plan}");
+            assert!(plan.longest_sample >= 4000 && plan.context_len >= 2048, "{gib} GB: {plan}");
+            seen.push(plan.sharing);
+        }
+    }
+    assert!([Sharing::SideBySide, Sharing::InTurns, Sharing::SeparateGpus].iter().all(|way| seen.contains(way)));
+}

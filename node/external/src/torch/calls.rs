@@ -57,6 +57,8 @@ pub(super) enum Call<'a> {
     Write { tensor: usize, part: Part },
     /// Moves everything to host memory, until a call computes again. Only for a single rank.
     Offload,
+    /// Drops the gradient, frees the GPU's cache, and replaces the `memory_bytes` of `Load`.
+    Limit { memory_bytes: Option<u64> },
 }
 
 #[derive(Debug, Serialize)]

@@ -310,6 +310,22 @@ impl TorchTrainer {
         self.call(&Call::Offload, &[])
     }
 
+    /// Frees the GPU's cache, and replaces [`TorchStart::memory_bytes`].
+    pub(crate) fn limit(&mut self, memory_bytes: Option<u64>) -> Result<(), TrainError> {
+        self.has_gradient = false;
+        self.call(&Call::Limit { memory_bytes }, &[])
+    }
+
+    /// Changes the memory for passes, which may have been measured, in the proportion of two plans.
+    pub(crate) fn resize(&mut self, from: &crate::Plan, to: &crate::Plan) {
+        for bytes in self.limits.bytes.iter_mut().chain(&mut self.least_bytes) {
+            let scaled =
+                u128::from(*bytes) * u128::from(to.activation_bytes) / u128::from(from.activation_bytes.max(1));
+            *bytes = u64::try_from(scaled).unwrap_or(u64::MAX).min(to.activation_bytes);
+        }
+        self.limits.offload_bytes = to.offload_bytes;
+    }
+
     /// Such as `torch-2.13-cpu-f32`.
     #[must_use]
     pub fn numeric_class(&self) -> &str {

@@ -31,7 +31,7 @@ const MODULES: [(&str, &str); 5] = [
 ];
 
 /// The least rank that vLLM accepts and that holds `rank`; 0 for no adapters.
-pub(super) fn lora_rank(rank: u32) -> u32 {
+pub(crate) fn lora_rank(rank: u32) -> u32 {
     LORA_RANKS.into_iter().find(|accepted| rank > 0 && *accepted >= rank).unwrap_or(rank)
 }
 
@@ -143,8 +143,12 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
         SamplerMemory::Share(share) => flags.push(format!("--gpu-memory-utilization={share:.4}")),
     }
     if options.max_lora_rank > 0 {
-        // Completions of the previous version end beside those of the current one.
-        flags.extend(["--enable-lora", "--max-loras=2", "--max-cpu-loras=3"].map(String::from));
+        let slots = options.adapter_slots;
+        flags.extend([
+            "--enable-lora".into(),
+            format!("--max-loras={slots}"),
+            format!("--max-cpu-loras={}", slots + 1),
+        ]);
         flags.push(format!("--max-lora-rank={}", options.max_lora_rank));
         if model.shape().has_experts {
             // vLLM would reserve adapters for every expert, which are gigabytes, and experts are not trained.

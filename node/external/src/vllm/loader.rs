@@ -1,12 +1,16 @@
 //! Changes of what vLLM has loaded: adapters, whole weights, sleeping and waking. A probe follows each, and no request
 //! gets the new weights before it has passed.
+//!
+//! Several models may share the base. A change that fails for one of them ends only that one, if another's probe shows
+//! that vLLM is intact.
 
 use super::adapters::{Adapters, Layout, Shapes, shapes};
 use super::client::Generate;
 use super::draw::Params;
 use super::launch::BASE_MODEL;
 use super::requests::read_scores;
-use super::server::{Route, Server, State};
+use super::server::{Route, Server};
+use super::tenant::{State, Tenant};
 use super::{SamplerError, SamplerOptions, SamplerWeights};
 use crate::{ModelDir, Probe};
 use serde_json::{Value, json};
@@ -15,7 +19,7 @@ use starling_protocol::job::WeightDtype;
 use starling_protocol::wire::Delay;
 use std::path::PathBuf;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tempfile::TempDir;
 use tokio::runtime::Handle;
 
@@ -29,6 +33,10 @@ fn tolerance(dtype: WeightDtype) -> f32 {
 
 /// An adapter that vLLM ignores changes no bit of a probe that runs alone.
 const MOVED_MIN: f32 = 1e-4;
+/// vLLM aborts the requests of an unloaded adapter only in its own time, and may read its directory until then.
+const UNLOADED_KEPT_FOR: Duration = Duration::from_secs(60);
+/// Layouts that are remembered as checked, each of some 20 KiB.
+const LAYOUTS_MAX: usize = 16;
 
 /// An adapter that vLLM knows. vLLM reads the directory again if it has dropped the adapter from its memory.
 #[derive(Debug)]
@@ -75,6 +83,19 @@ impl Checked {
     }
 }
 
+/// What vLLM has loaded for one model.
+#[derive(Debug)]
+struct Model {
+    tenant: Arc<Tenant>,
+    adapters: Option<Arc<[u8]>>,
+    version: u64,
+    current: Option<Loaded>,
+    /// Its completions may still run.
+    previous: Option<Loaded>,
+    /// The last swap that came during sleep.
+    deferred: Option<(Checked, u64)>,
+}
+
 #[derive(Debug)]
 pub(super) struct Loader {
     server: Arc<Server>,
@@ -85,21 +106,16 @@ pub(super) struct Loader {
     /// The tensors and the configuration that vLLM was started with.
     shapes: Shapes,
     config: Vec<u8>,
-    weights: SamplerWeights,
-    version: u64,
+    base: Arc<ModelDir>,
     base_version: String,
-    current: Option<Loaded>,
-    /// Its completions may still run.
-    previous: Option<Loaded>,
-    /// Unloaded adapters, whose directories stay until the next swap, as vLLM aborts their requests only in its own time.
-    unloaded: Vec<Registered>,
-    /// The last layout of adapters that vLLM was seen to apply.
-    layout: Layout,
+    models: Vec<Model>,
+    /// Adapters whose directories stay for a while, each with the time at which it was unloaded.
+    unloaded: Vec<(Instant, Registered)>,
+    /// The layouts of adapters that vLLM was seen to apply, the newest first.
+    layouts: Vec<Layout>,
     /// Names that were given out. None is used twice, as the prefix cache knows adapters by name.
     names: u64,
     is_asleep: bool,
-    /// The last swap that came during sleep.
-    deferred: Option<(Checked, u64)>,
 }
 
 impl Loader {
@@ -110,7 +126,7 @@ impl Loader {
         options: SamplerOptions,
         call_limit: Duration,
         directory: PathBuf,
-        (first, version): (Checked, u64),
+        first: &Checked,
     ) -> Result<Self, SamplerError> {
         let mut loader = Self {
             server,
@@ -120,30 +136,40 @@ impl Loader {
             directory,
             shapes: first.shapes.clone(),
             config: first.config.clone(),
-            weights: first.weights.clone(),
-            version,
+            base: first.weights.base.clone(),
             base_version: String::new(),
-            current: None,
-            previous: None,
+            models: Vec::new(),
             unloaded: Vec::new(),
-            layout: Layout::default(),
+            layouts: Vec::new(),
             names: 0,
             is_asleep: false,
-            deferred: None,
         };
-        loader.or_fail(|loader| loader.name_base().and_then(|()| loader.load(&first, version)))?;
+        loader.or_fail(Self::name_base)?;
         Ok(loader)
     }
 
-    pub(super) fn swap(&mut self, next: Checked, version: u64) -> Result<(), SamplerError> {
-        self.or_fail(|loader| {
-            loader.check_fit(&next)?;
-            if loader.is_asleep {
-                loader.deferred = Some((next, version));
-                return Ok(());
-            }
-            loader.load(&next, version)
-        })
+    /// Gives `tenant` its first weights, or its next ones.
+    pub(super) fn swap(&mut self, tenant: &Arc<Tenant>, next: Checked, version: u64) -> Result<(), SamplerError> {
+        if let Some(failure) = tenant.failure() {
+            return Err(SamplerError::Failed(failure));
+        }
+        self.check_fit(&next).map_err(|error| tenant.fail(error))?;
+        if !self.is_asleep {
+            self.or_fail(Self::remove_departed)?;
+        }
+        let known = self.models.iter().position(|model| Arc::ptr_eq(&model.tenant, tenant));
+        let index = known.unwrap_or(self.models.len());
+        if known.is_none() {
+            let tenant = tenant.clone();
+            self.models.push(Model { tenant, adapters: None, version, current: None, previous: None, deferred: None });
+        }
+        if self.is_asleep {
+            self.models[index].deferred = Some((next, version));
+            return Ok(());
+        }
+        let loaded = self.load_or_evict(index, &next, version);
+        self.serve();
+        loaded
     }
 
     pub(super) fn sleep(&mut self) -> Result<(), SamplerError> {
@@ -167,20 +193,17 @@ impl Loader {
             }
             loader.hold(Delay::Loading);
             loader.post("/wake_up", Value::Null)?;
-            if let Some(mut current) = loader.current.take() {
-                current.route = loader.route(current.adapter.as_ref());
-                compare(
-                    &loader.probe(&current.route)?,
-                    &current.probe,
-                    loader.options.placement.dtype,
-                    "before it slept",
-                )?;
-                loader.current = Some(current);
+            loader.remove_departed()?;
+            (0..loader.models.len()).try_for_each(|index| loader.probe_again(index, "before it slept"))?;
+            for index in 0..loader.models.len() {
+                if let Some((next, version)) = loader.models[index].deferred.take()
+                    && let Err(error) = loader.load_or_evict(index, &next, version)
+                    && loader.server.failure().is_some()
+                {
+                    return Err(error);
+                }
             }
-            match loader.deferred.take() {
-                Some((next, version)) => loader.load(&next, version)?,
-                None => loader.serve(),
-            }
+            loader.serve();
             Ok(())
         })
     }
@@ -211,38 +234,74 @@ impl Loader {
         Ok(())
     }
 
-    fn load(&mut self, next: &Checked, version: u64) -> Result<(), SamplerError> {
-        let is_new_base = !Arc::ptr_eq(&self.weights.base, &next.weights.base);
-        if is_new_base || self.weights.adapters != next.weights.adapters || self.current.is_none() {
-            self.unloaded.clear();
-            let previous = self.previous.take();
-            self.unload(previous)?;
-            let new_layout = next.adapters.as_ref().map(|adapters| &adapters.layout).filter(|new| **new != self.layout);
-            if is_new_base || new_layout.is_some() {
-                self.empty(is_new_base.then_some(&next.weights.base))?;
-            }
-            new_layout.map_or(Ok(()), |layout| self.check_layout(layout))?;
-            let loaded = self.register(next.adapters.as_ref().map(|adapters| &adapters.files))?;
-            if let Some(Probe { logprobs }) = next.probe() {
-                // The trainer may compute in bf16, whatever this sampler does.
-                compare(&loaded.probe, &logprobs, WeightDtype::Bf16, "in the trainer")?;
-            }
-            self.previous = self.current.replace(loaded);
+    /// Unloads the adapters of the models that have left.
+    fn remove_departed(&mut self) -> Result<(), SamplerError> {
+        self.unloaded.retain(|(since, _)| since.elapsed() < UNLOADED_KEPT_FOR);
+        let departed: Vec<_> = self.models.extract_if(.., |model| model.tenant.stopped.is_cancelled()).collect();
+        departed.into_iter().flat_map(|model| [model.current, model.previous]).try_for_each(|it| self.unload(it))
+    }
+
+    /// Ends the model if its load fails, and vLLM too unless that still serves another model as before.
+    fn load_or_evict(&mut self, index: usize, next: &Checked, version: u64) -> Result<(), SamplerError> {
+        let Err(error) = self.load(index, next, version) else { return Ok(()) };
+        let error = self.models[index].tenant.fail(error);
+        let is_served = |model: &Model| model.current.is_some() && !model.tenant.stopped.is_cancelled();
+        match self.models.iter().position(is_served) {
+            Some(other) => self.or_fail(|loader| loader.probe_again(other, "before another model's load failed"))?,
+            None => return Err(self.server.fail(error)),
         }
-        (self.weights, self.version) = (next.weights.clone(), version);
-        self.serve();
+        Err(error)
+    }
+
+    fn load(&mut self, index: usize, next: &Checked, version: u64) -> Result<(), SamplerError> {
+        let is_new_base = !Arc::ptr_eq(&self.base, &next.weights.base);
+        let model = &mut self.models[index];
+        let tenant = model.tenant.clone();
+        if is_new_base && tenant.has_neighbours() {
+            return Err(SamplerError::refused("weights", "the base that it shares with other models", "another"));
+        }
+        if is_new_base || model.adapters != next.weights.adapters || model.current.is_none() {
+            let previous = model.previous.take();
+            self.unload(previous)?;
+            let new_layout = next.adapters.as_ref().map(|it| &it.layout).filter(|new| !self.layouts.contains(new));
+            if is_new_base || new_layout.is_some() {
+                self.or_fail(|loader| loader.empty(index, is_new_base.then_some(&next.weights.base)))?;
+            }
+            new_layout.map_or(Ok(()), |layout| self.check_layout(&tenant, layout))?;
+            let loaded = self.register(&tenant, next.adapters.as_ref().map(|adapters| &adapters.files))?;
+            // The trainer may compute in bf16, whatever this sampler does.
+            let agrees =
+                next.probe().map(|it| compare(&loaded.probe, &it.logprobs, WeightDtype::Bf16, "in the trainer"));
+            if let Some(Err(error)) = agrees {
+                return self.unload(Some(loaded)).and(Err(error));
+            }
+            let model = &mut self.models[index];
+            model.previous = model.current.replace(loaded);
+        }
+        self.models[index].adapters.clone_from(&next.weights.adapters);
+        self.models[index].version = version;
         Ok(())
     }
 
-    /// Takes all requests and adapters out of vLLM, empties its prefix cache, and gives it `base` if there is one.
-    fn empty(&mut self, base: Option<&Arc<ModelDir>>) -> Result<(), SamplerError> {
+    /// Checks that a model's probe is as it was when its weights were loaded.
+    fn probe_again(&mut self, index: usize, since: &str) -> Result<(), SamplerError> {
+        let cache_salt = self.name("probe");
+        let Model { tenant, current: Some(current), .. } = &self.models[index] else { return Ok(()) };
+        let route = self.route(tenant, current.adapter.as_ref(), cache_salt);
+        compare(&self.probe(&route)?, &current.probe, self.options.placement.dtype, since)
+    }
+
+    /// Takes all requests and one model's adapter out of vLLM, empties its prefix cache, and gives it `base` if there is
+    /// one. The requests of other models continue afterwards with the tokens that they have.
+    fn empty(&mut self, index: usize, base: Option<&Arc<ModelDir>>) -> Result<(), SamplerError> {
         self.hold(Delay::Loading);
         self.post("/pause?mode=abort&clear_cache=true", Value::Null)?;
-        let current = self.current.take();
+        let current = self.models[index].current.take();
         self.unload(current)?;
         if let Some(base) = base {
             let kwargs = json!({ "weights_path": base.path().to_string_lossy() });
             self.post("/collective_rpc", json!({ "method": "reload_weights", "kwargs": kwargs }))?;
+            self.base = base.clone();
             self.name_base()?;
         }
         self.post("/resume", Value::Null)
@@ -250,9 +309,9 @@ impl Loader {
 
     /// vLLM loads adapters whose names match none of its layers without a word, and young adapters move the probe less
     /// than rounding does. So each kind of layer must show once that a strong adapter moves it.
-    fn check_layout(&mut self, layout: &Layout) -> Result<(), SamplerError> {
+    fn check_layout(&mut self, tenant: &Tenant, layout: &Layout) -> Result<(), SamplerError> {
         let mut probe = |strong: Option<&str>| {
-            let loaded = self.register(Some(&layout.trial(strong)?))?;
+            let loaded = self.register(tenant, Some(&layout.trial(strong)?))?;
             let probe = loaded.probe.clone();
             self.unload(Some(loaded)).map(|()| probe)
         };
@@ -264,12 +323,13 @@ impl Loader {
                 )));
             }
         }
-        self.layout = layout.clone();
+        self.layouts.insert(0, layout.clone());
+        self.layouts.truncate(LAYOUTS_MAX);
         Ok(())
     }
 
     /// Loads an adapter, or none, and probes it.
-    fn register(&mut self, files: Option<&PeftAdapter>) -> Result<Loaded, SamplerError> {
+    fn register(&mut self, tenant: &Tenant, files: Option<&PeftAdapter>) -> Result<Loaded, SamplerError> {
         let mut adapter = None;
         if let Some(files) = files {
             let name = self.name("adapter");
@@ -280,8 +340,16 @@ impl Loader {
             self.post("/v1/load_lora_adapter", body)?;
             adapter = Some(Registered { name, _directory: directory });
         }
-        let route = self.route(adapter.as_ref());
-        Ok(Loaded { probe: self.probe(&route)?, adapter, route })
+        let cache_salt = self.name("load");
+        let route = self.route(tenant, adapter.as_ref(), cache_salt);
+        match self.probe(&route) {
+            Ok(probe) => Ok(Loaded { probe, adapter, route }),
+            Err(error) => {
+                // If this fails too, the probe's error still says more.
+                let _unloaded = self.unload(Some(Loaded { probe: Vec::new(), adapter, route }));
+                Err(error)
+            }
+        }
     }
 
     fn unload(&mut self, loaded: Option<Loaded>) -> Result<(), SamplerError> {
@@ -289,15 +357,16 @@ impl Loader {
         route.closed.cancel();
         let Some(adapter) = adapter else { return Ok(()) };
         self.post("/v1/unload_lora_adapter", json!({ "lora_name": adapter.name }))?;
-        self.unloaded.push(adapter);
+        self.unloaded.push((Instant::now(), adapter));
         Ok(())
     }
 
     /// Scores the probe's tokens as the first request of a route.
     fn probe(&self, route: &Route) -> Result<Vec<f32>, SamplerError> {
-        let mut tokens = Probe::tokens(self.weights.base.shape().vocab_size);
+        let mut tokens = Probe::tokens(self.base.shape().vocab_size);
         tokens.truncate(self.options.context_len);
         let request = Generate { priority: -1, ..route.request(&tokens, Params::probing()) };
+        let _slot = self.runtime.block_on(self.server.slot_for(route));
         let output = self.call("probe", self.server.client.generate(&request))?;
         let cached = output.usage.as_ref().and_then(|usage| usage.prompt_tokens_details.as_ref()?.cached_tokens);
         if let Some(cached @ 1..) = cached {
@@ -318,25 +387,36 @@ impl Loader {
         self.post("/update_weight_version", json!({ "new_version": self.base_version }))
     }
 
-    fn route(&mut self, adapter: Option<&Registered>) -> Arc<Route> {
+    fn route(&self, tenant: &Tenant, adapter: Option<&Registered>, cache_salt: String) -> Arc<Route> {
         Arc::new(Route {
             model: adapter.map_or(BASE_MODEL, |adapter| &adapter.name).to_owned(),
-            cache_salt: self.name("load"),
+            cache_salt,
             base_version: self.base_version.clone(),
-            closed: self.server.stopped.child_token(),
+            closed: tenant.stopped.child_token(),
+            slot: adapter.map(|_| Default::default()),
         })
     }
 
     /// Makes all requests hang up and wait.
     fn hold(&self, why: Delay) {
-        self.server.state.send_replace(State::Held(why));
-        self.current.iter().chain(&self.previous).for_each(|loaded| loaded.route.closed.cancel());
+        for model in &self.models {
+            model.tenant.state.send_replace(State::Held(why));
+            model.current.iter().chain(&model.previous).for_each(|loaded| loaded.route.closed.cancel());
+        }
     }
 
-    fn serve(&self) {
-        if let Some(Loaded { route, .. }) = &self.current {
-            self.server.state.send_replace(State::Serving { route: route.clone(), version: self.version });
+    /// Lets the requests of all models run, on new routes if they were held.
+    fn serve(&mut self) {
+        let mut models = std::mem::take(&mut self.models);
+        for Model { tenant, current, version, .. } in &mut models {
+            let Some(current) = current else { continue };
+            if current.route.closed.is_cancelled() {
+                let cache_salt = self.name("load");
+                current.route = self.route(tenant, current.adapter.as_ref(), cache_salt);
+            }
+            tenant.state.send_replace(State::Serving { route: current.route.clone(), version: *version });
         }
+        self.models = models;
     }
 
     fn post(&self, route: &'static str, body: Value) -> Result<(), SamplerError> {

@@ -1,7 +1,7 @@
 //! A sampler on an unpatched `vllm serve`, which the node starts, watches and ends.
 //!
 //! `requests` streams completions and scores through `client`, on the routes that `loader` has loaded and probed.
-//! `server` is what the two share.
+//! The two share the `server`, and a `tenant` for each of its models.
 
 mod adapters;
 mod client;
@@ -14,10 +14,13 @@ mod launch;
 mod loader;
 mod requests;
 mod server;
+mod slots;
+mod tenant;
 
 pub use error::SamplerError;
 pub use flags::VllmFlags;
 pub use kernels::WHEEL_CUDA;
+pub(crate) use launch::lora_rank;
 
 use crate::{Batch, ModelDir, Placement, Python};
 use client::Client;
@@ -39,8 +42,10 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::{Duration, Instant};
+use tenant::Tenant;
 use tokio::runtime::{Handle, Runtime};
 use tokio::sync::oneshot;
+use tokio_util::sync::CancellationToken;
 
 #[derive(Clone, Debug)]
 pub struct SamplerOptions {
@@ -55,7 +60,11 @@ pub struct SamplerOptions {
     pub batch: Batch,
     /// The highest rank of adapters that a swap may bring; 0 for none.
     pub max_lora_rank: u32,
-    /// Whether it may [sleep](VllmSampler::sleep).
+    /// The adapters that a batch may mix: at least two.
+    pub adapter_slots: u32,
+    /// Cancelling it ends vLLM, also during its start.
+    pub retired: CancellationToken,
+    /// Whether it may [sleep](VllmProcess::sleep).
     pub sleeps: bool,
     pub flags: VllmFlags,
 }
@@ -141,20 +150,76 @@ impl Drop for Owner {
     }
 }
 
-/// Dropping it ends vLLM, and running requests with [`EngineError::Stopped`].
+/// One vLLM, which serves models that differ only in their adapters. It ends when it is dropped.
 ///
-/// `start`, `swap_weights`, `sleep` and `wake` block, and must not be called from async code.
+/// Its methods block, and must not be called from async code.
 #[derive(Debug)]
-pub struct VllmSampler {
+pub struct VllmProcess {
     owner: Owner,
     runtime: Handle,
-    requests: Arc<Requests>,
     loader: Mutex<Loader>,
     shape: ModelShape,
+    batch: Batch,
+    image_token: Option<u32>,
     context_len: usize,
-    version: AtomicU64,
     name: String,
     numeric_class: String,
+}
+
+/// One model in a [`VllmProcess`]. Dropping it ends its running requests with [`EngineError::Stopped`].
+///
+/// `start` and `swap_weights` block, and must not be called from async code.
+#[derive(Debug)]
+pub struct VllmSampler {
+    process: Arc<VllmProcess>,
+    requests: Arc<Requests>,
+    version: AtomicU64,
+}
+
+impl Drop for VllmSampler {
+    fn drop(&mut self) {
+        self.requests.tenant.leave(None);
+    }
+}
+
+impl VllmProcess {
+    /// Serves a further model on the same base (by [`Arc::ptr_eq`]), once its probe has passed.
+    ///
+    /// # Errors
+    /// As [`VllmSampler::swap_weights`].
+    pub fn add(self: &Arc<Self>, weights: &SamplerWeights, version: u64) -> Result<VllmSampler, SamplerError> {
+        self.add_checked(Checked::new(weights)?, version)
+    }
+
+    fn add_checked(self: &Arc<Self>, first: Checked, version: u64) -> Result<VllmSampler, SamplerError> {
+        let mut loader = self.loader.lock();
+        let tenant = Arc::new(Tenant::new(self.owner.server.clone()));
+        let vocabulary = self.owner.directories.files().join("vocabulary.json");
+        let requests =
+            Requests::new(tenant.clone(), self.batch.sequences, self.batch.pass_tokens, vocabulary, self.image_token);
+        let sampler = VllmSampler { process: self.clone(), requests: Arc::new(requests), version: version.into() };
+        loader.swap(&tenant, first, version).map(|()| sampler)
+    }
+
+    pub(crate) fn has_ended(&self) -> bool {
+        self.owner.server.stopped.is_cancelled()
+    }
+
+    /// Frees the GPU: the weights move to main memory, and the KV cache is dropped. Requests wait until [`Self::wake`].
+    ///
+    /// # Errors
+    /// `Refused` without [`SamplerOptions::sleeps`]; otherwise the sampler has failed.
+    pub fn sleep(&self) -> Result<(), SamplerError> {
+        self.loader.lock().sleep()
+    }
+
+    /// Takes the GPU again, whose memory must be free, and serves once the probe has passed.
+    ///
+    /// # Errors
+    /// The sampler has failed.
+    pub fn wake(&self) -> Result<(), SamplerError> {
+        self.loader.lock().wake()
+    }
 }
 
 impl VllmSampler {
@@ -183,7 +248,7 @@ impl VllmSampler {
         version: u64,
     ) -> Result<Self, SamplerError> {
         let (first, shape) = (Checked::new(weights)?, weights.base.shape().clone());
-        options.max_lora_rank = launch::lora_rank(options.max_lora_rank.max(first.rank()));
+        options.max_lora_rank = lora_rank(options.max_lora_rank.max(first.rank()));
         options.context_len = options.context_len.min(shape.context_len);
         if !(1..=65_536).contains(&options.batch.sequences) {
             return Err(SamplerError::refused("sequences", "1 to 65536", options.batch.sequences));
@@ -203,8 +268,11 @@ impl VllmSampler {
         }
         let directories = Directories::create(&options.python.scratch())?;
         let client = Client::new(directories.socket())?;
-        let server =
-            Arc::new(Server::new(client, launch::spawn(&options, &weights.base, &first.shapes, &directories)?));
+        let server = Arc::new(Server::new(
+            client,
+            launch::spawn(&options, &weights.base, &first.shapes, &directories)?,
+            &options,
+        ));
         let mut builder = tokio::runtime::Builder::new_multi_thread();
         let runtime = builder.worker_threads(1).thread_name("starling-vllm").enable_all().build()?;
         let handle = runtime.handle().clone();
@@ -223,28 +291,19 @@ impl VllmSampler {
             options.context_len = measured.min(shape.context_len);
         }
 
-        let files = owner.directories.files();
-        let vocabulary = files.join("vocabulary.json");
-        let requests = Requests::new(
-            server.clone(),
-            options.batch.sequences,
-            options.batch.pass_tokens,
-            vocabulary,
-            options.image_token(&weights.base),
-        );
-        let (numeric_class, context_len) = (numeric_class(&release, &options), options.context_len);
-        let loader = Loader::start(server, handle.clone(), options, timeouts.load, files.to_owned(), (first, version))?;
-        Ok(Self {
+        let files = owner.directories.files().to_owned();
+        let process = VllmProcess {
             owner,
-            runtime: handle,
-            requests: Arc::new(requests),
-            loader: Mutex::new(loader),
             shape,
-            context_len,
-            version: version.into(),
+            batch: options.batch,
+            image_token: options.image_token(&weights.base),
+            context_len: options.context_len,
             name: format!("vllm {release}"),
-            numeric_class,
-        })
+            numeric_class: numeric_class(&release, &options),
+            loader: Mutex::new(Loader::start(server, handle.clone(), options, timeouts.load, files, &first)?),
+            runtime: handle,
+        };
+        Arc::new(process).add_checked(first, version)
     }
 
     /// Queues a request and returns at once; tokens arrive at `sink` as they are drawn. `max_tokens` is cut down to what
@@ -267,14 +326,14 @@ impl VllmSampler {
     /// # Errors
     /// As the built-in engine's `InferenceEngine::score`.
     pub fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
-        check_token_ids(self.shape.vocab_size, "tokens", &request.tokens, self.shape.context_len)?;
-        if request.tokens.len() > self.context_len {
-            return Err(EngineError::NoRoom { limit: self.context_len });
+        check_token_ids(self.process.shape.vocab_size, "tokens", &request.tokens, self.process.shape.context_len)?;
+        if request.tokens.len() > self.process.context_len {
+            return Err(EngineError::NoRoom { limit: self.process.context_len });
         }
-        let top = usize::from(request.top).clamp(1, self.shape.vocab_size);
+        let top = usize::from(request.top).clamp(1, self.process.shape.vocab_size);
         let caller = self.requests.admit(sink, |sink| sink.finish(Err(EngineError::Stopped)))?;
         let requests = self.requests.clone();
-        self.runtime.spawn(async move { requests.score(request, top, caller).await });
+        self.process.runtime.spawn(async move { requests.score(request, top, caller).await });
         Ok(())
     }
 
@@ -287,60 +346,54 @@ impl VllmSampler {
     /// # Errors
     /// Files that cannot be read and adapters that do not fit their base change nothing. After all other errors the
     /// sampler has [failed](Self::failure), also where a new one could load these weights: with a higher rank, other
-    /// tensors or another configuration.
+    /// tensors or another configuration, or with another base than its process's other models have. Those go on.
     pub fn swap_weights(&self, weights: &SamplerWeights, version: u64) -> Result<(), SamplerError> {
         let next = Checked::new(weights)?;
-        let mut loader = self.loader.lock();
-        loader.swap(next, version)?;
+        let mut loader = self.process.loader.lock();
+        loader.swap(&self.requests.tenant, next, version)?;
         self.version.store(version, Relaxed);
         Ok(())
     }
 
-    /// Frees the GPU: the weights move to main memory, and the KV cache is dropped. Requests wait until [`Self::wake`].
-    ///
-    /// # Errors
-    /// `Refused` without [`SamplerOptions::sleeps`]; otherwise the sampler has failed.
-    pub fn sleep(&self) -> Result<(), SamplerError> {
-        self.loader.lock().sleep()
+    /// The process that serves it, to which further models can be added.
+    #[must_use]
+    pub fn process(&self) -> &Arc<VllmProcess> {
+        &self.process
     }
 
-    /// Takes the GPU again, whose memory must be free, and serves once the probe has passed.
-    ///
-    /// # Errors
-    /// The sampler has failed.
-    pub fn wake(&self) -> Result<(), SamplerError> {
-        self.loader.lock().wake()
-    }
-
-    /// Why it serves no more, with vLLM's last lines. Its requests have ended with a retryable error, and vLLM is killed.
+    /// Why it serves no more, with vLLM's last lines. Its requests have ended with a retryable error.
     #[must_use]
     pub fn failure(&self) -> Option<String> {
-        self.owner.server.failure()
+        self.requests.tenant.failure()
+    }
+
+    pub(crate) fn shares_process(&self) -> bool {
+        self.requests.tenant.has_neighbours()
     }
 
     /// Tokens of the longest sequence that it takes.
     #[must_use]
     pub fn context_len(&self) -> usize {
-        self.context_len
+        self.process.context_len
     }
 
     /// Such as `vllm 0.35.0`.
     #[must_use]
     pub fn name(&self) -> &str {
-        &self.name
+        &self.process.name
     }
 
     /// Such as `vllm-0.35-cuda-bf16`. Samplers of one class agree up to rounding, not bit for bit.
     #[must_use]
     pub fn numeric_class(&self) -> &str {
-        &self.numeric_class
+        &self.process.numeric_class
     }
 
-    /// The counters at this moment; those of prompts and of the KV cache are up to a second old.
+    /// The counters at this moment. Those of prompts and of the KV cache are the process's, and up to a second old.
     #[must_use]
     #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "counts that Prometheus has as floats")]
     pub fn stats(&self) -> InferenceStats {
-        let (metrics, running) = (*self.owner.server.metrics.lock(), self.owner.server.running.load(Relaxed));
+        let (metrics, running) = (*self.process.owner.server.metrics.lock(), self.requests.running.load(Relaxed));
         InferenceStats {
             running,
             waiting: self.requests.len().saturating_sub(running),
@@ -356,7 +409,7 @@ impl VllmSampler {
 impl Vision for VllmSampler {
     fn expand(&self, image: Arc<Image>) -> oneshot::Receiver<Result<Vec<u32>, EngineError>> {
         let ((mut done, tokens), requests) = (oneshot::channel(), self.requests.clone());
-        self.runtime.spawn(async move {
+        self.process.runtime.spawn(async move {
             tokio::select! {
                 result = requests.expand(&image) => drop(done.send(result)),
                 () = done.closed() => {}
@@ -372,17 +425,17 @@ impl Vision for VllmSampler {
         sink: Box<dyn TokenSink>,
     ) -> Result<(), EngineError> {
         let GenerateRequest { prompt, sampling, constraint } = request;
-        let wanted = prompt.len().saturating_add(sampling.max_tokens as usize).min(self.shape.context_len);
-        let draws = Draws::new(sampling, prompt.len(), constraint.is_some(), self.shape.vocab_size)?;
-        check_token_ids(self.shape.vocab_size, "prompt", &prompt, self.shape.context_len - 1)?;
-        if prompt.len() >= self.context_len {
-            return Err(EngineError::NoRoom { limit: self.context_len });
+        let wanted = prompt.len().saturating_add(sampling.max_tokens as usize).min(self.process.shape.context_len);
+        let draws = Draws::new(sampling, prompt.len(), constraint.is_some(), self.process.shape.vocab_size)?;
+        check_token_ids(self.process.shape.vocab_size, "prompt", &prompt, self.process.shape.context_len - 1)?;
+        if prompt.len() >= self.process.context_len {
+            return Err(EngineError::NoRoom { limit: self.process.context_len });
         }
-        let end = wanted.min(self.context_len);
+        let end = wanted.min(self.process.context_len);
         let completion = Completion { tokens: prompt, images, end, is_cramped: end < wanted, draws, constraint };
         let caller = self.requests.admit(sink, |sink| sink.finish(Err(EngineError::Stopped)))?;
         let requests = self.requests.clone();
-        self.runtime.spawn(async move { requests.generate(completion, caller).await });
+        self.process.runtime.spawn(async move { requests.generate(completion, caller).await });
         Ok(())
     }
 }

@@ -8,7 +8,8 @@ use super::SamplerError;
 use super::client::{GENERATE, Generate, Output};
 use super::draw::{Draw, Draws, Grammar, Params, is_finite, likeliest};
 use super::images::{ContentPart, collapsed};
-use super::server::{Route, Server, State, TICK};
+use super::server::{Route, Server, TICK};
+use super::tenant::{State, Tenant};
 use parking_lot::Mutex;
 use starling_compute::{
     Constraint, EngineError, FinishReason, PromptImages, SampledToken, ScoreRequest, ScoreSink, TokenScores, TokenSink,
@@ -25,20 +26,21 @@ use tokio::task::block_in_place;
 /// Requests that may wait for each running one, as in the built-in engine.
 const WAITING_PER_SLOT: usize = 16;
 
+/// The requests of one model.
 #[derive(Debug)]
 pub(super) struct Requests {
     server: Arc<Server>,
+    pub(super) tenant: Arc<Tenant>,
     /// A permit for each request that runs or waits.
     places: Arc<Semaphore>,
-    /// A permit for each request that runs.
-    slots: Semaphore,
+    /// Those that vLLM has now.
+    pub(super) running: AtomicUsize,
     max_batch: usize,
     pass_tokens: usize,
     /// The placeholder of an image, if vLLM takes any.
     pub(super) image_token: Option<u32>,
     /// The file with the bytes of each token, which the first grammar writes.
     vocabulary: PathBuf,
-    has_vocabulary: Mutex<bool>,
     pub(super) generated_tokens: AtomicU64,
 }
 
@@ -128,21 +130,21 @@ impl Drop for Counted<'_> {
 
 impl Requests {
     pub(super) fn new(
-        server: Arc<Server>,
+        tenant: Arc<Tenant>,
         max_batch: usize,
         pass_tokens: usize,
         vocabulary: PathBuf,
         image_token: Option<u32>,
     ) -> Self {
         Self {
-            server,
+            server: tenant.server.clone(),
+            tenant,
             places: Arc::new(Semaphore::new(max_batch * (1 + WAITING_PER_SLOT))),
-            slots: Semaphore::new(max_batch),
+            running: AtomicUsize::new(0),
             max_batch,
             pass_tokens,
             image_token,
             vocabulary,
-            has_vocabulary: Mutex::new(false),
             generated_tokens: AtomicU64::new(0),
         }
     }
@@ -154,7 +156,7 @@ impl Requests {
 
     /// Gives a request its place. `stop` tells its sink that the sampler is gone.
     pub(super) fn admit<S: ?Sized>(&self, sink: Box<S>, stop: fn(Box<S>)) -> Result<Caller<S>, EngineError> {
-        if self.server.stopped.is_cancelled() {
+        if self.tenant.stopped.is_cancelled() {
             return Err(EngineError::Stopped);
         }
         let limit = self.max_batch * WAITING_PER_SLOT;
@@ -164,9 +166,9 @@ impl Requests {
 
     pub(super) async fn generate(&self, mut completion: Completion, caller: Caller<dyn TokenSink>) {
         let attempts = async {
-            let _slot = self.slots.acquire().await;
+            let _slot = self.tenant.stopped.run_until_cancelled(self.server.batch.acquire()).await;
             loop {
-                let (route, version) = self.server.route().await.map_err(Some)?;
+                let (route, version) = self.tenant.route().await.map_err(Some)?;
                 if let Some(result) = self.attempt(&route, self.stream(&route, version, &mut completion, &caller)).await
                 {
                     return result;
@@ -186,13 +188,14 @@ impl Requests {
 
     pub(super) async fn score(&self, request: ScoreRequest, top: usize, caller: Caller<dyn ScoreSink>) {
         let attempts = async {
-            let _slot = self.slots.acquire().await;
+            let _slot = self.tenant.stopped.run_until_cancelled(self.server.batch.acquire()).await;
             loop {
-                let (route, policy_version) = self.server.route().await.map_err(Some)?;
+                let (route, policy_version) = self.tenant.route().await.map_err(Some)?;
                 let attempt = async {
                     let output =
                         self.server.client.generate(&route.request(&request.tokens, Params::scoring(top))).await?;
                     let scores = read_scores(&self.server, &route, &request.tokens, top, &output)?;
+                    self.tenant.heard();
                     let broken = Break::Request(EngineError::NonFiniteLogits { policy_version });
                     scores.map(|scores| TokenScores { policy_version, ..scores }).ok_or(broken)
                 };
@@ -219,14 +222,14 @@ impl Requests {
 
     /// The tokens of a prompt that has only this image. vLLM keeps its features for the request that follows.
     pub(super) async fn expand(&self, image: &Image) -> Result<Vec<u32>, EngineError> {
-        let _slot = self.slots.acquire().await;
+        let _slot = self.tenant.stopped.run_until_cancelled(self.server.batch.acquire()).await;
         loop {
-            let (route, _) = self.server.route().await?;
+            let (route, _) = self.tenant.route().await?;
             let attempt = async {
                 let request = route.request(self.image_token.as_slice(), Params::one_token());
                 let request = Generate { content_parts: &[ContentPart(image)], return_token_ids: true, ..request };
                 let output = self.server.client.generate(&request).await.map_err(Break::of_images)?;
-                self.server.heard();
+                self.tenant.heard();
                 Ok(output.prompt_token_ids.ok_or_else(|| malformed("the prompt's tokens"))?)
             };
             if let Some(result) = self.attempt(&route, attempt).await {
@@ -241,8 +244,11 @@ impl Requests {
         route: &Route,
         request: impl Future<Output = Result<T, Break>>,
     ) -> Option<Result<T, Option<EngineError>>> {
-        self.server.running.fetch_add(1, Relaxed);
-        let _running = Counted(&self.server.running);
+        let _slot = route.closed.run_until_cancelled(self.server.slot_for(route)).await?;
+        let _running = [&self.running, &self.server.running].map(|count| {
+            count.fetch_add(1, Relaxed);
+            Counted(count)
+        });
         let result = tokio::select! {
             biased;
             () = route.closed.cancelled() => return None,
@@ -253,7 +259,7 @@ impl Requests {
             Err(Break::CallerGone) => Some(Err(None)),
             Err(Break::Request(error)) => Some(Err(Some(error))),
             Err(Break::Server(_)) if route.closed.is_cancelled() => None,
-            Err(Break::Server(error)) => Some(Err(Some(self.server.lost(&error)))),
+            Err(Break::Server(error)) => Some(Err(Some(self.tenant.lost(&error)))),
         }
     }
 
@@ -300,7 +306,7 @@ impl Requests {
                     self.server.check_version(route, &choice)?;
                 }
                 tokens.push(id);
-                self.server.heard();
+                self.tenant.heard();
                 self.generated_tokens.fetch_add(1, Relaxed);
                 *caller.stage.lock() = Stage::Decoding;
                 let masked_logprob = constraint.is_some().then_some(masked_logprob);
@@ -324,7 +330,7 @@ impl Requests {
 
     fn grammar<'a>(&'a self, constraint: &'a Constraint) -> Result<Grammar<'a>, SamplerError> {
         block_in_place(|| {
-            let mut is_written = self.has_vocabulary.lock();
+            let mut is_written = self.server.has_vocabulary.lock();
             if !*is_written {
                 let tokens: Vec<&[u8]> = constraint.vocabulary().collect();
                 std::fs::write(&self.vocabulary, serde_json::to_vec(&tokens).map_err(std::io::Error::from)?)?;
@@ -344,7 +350,7 @@ impl Requests {
         loop {
             tokio::time::sleep(TICK).await;
             let has_worked = std::mem::replace(&mut heartbeats, self.server.heartbeats()) != heartbeats;
-            let (state, stage) = (self.server.state.borrow().clone(), *caller.stage.lock());
+            let (state, stage) = (self.tenant.state.borrow().clone(), *caller.stage.lock());
             let delay = match (state, stage) {
                 (_, Stage::Decoding) => {
                     *caller.stage.lock() = Stage::Waiting;

@@ -1,22 +1,19 @@
-//! A running `vllm serve`: which weights requests may use now, and whether it still works.
+//! A running `vllm serve`: what its models share, and whether it still works.
 
-use super::SamplerError;
 use super::client::{Choice, Client, Metrics};
+use super::slots::{AdapterSlots, SlotHolder};
+use super::{SamplerError, SamplerOptions};
 use crate::Process;
 use parking_lot::Mutex;
-use starling_compute::EngineError;
-use starling_protocol::wire::Delay;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicU64, AtomicUsize};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
-use tokio::sync::watch;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
 /// Time between two looks at the process, and between two reports to a request that waits.
 pub(super) const TICK: Duration = Duration::from_millis(500);
-/// Requests that may fail in a row before vLLM counts as broken. One alone may be the request's fault.
-const ERRORS_MAX: usize = 16;
 
 /// One load of weights, as requests name it.
 #[derive(Debug)]
@@ -29,45 +26,44 @@ pub(super) struct Route {
     pub(super) base_version: String,
     /// Once this is cancelled, its requests hang up and continue on the next route.
     pub(super) closed: CancellationToken,
-}
-
-#[derive(Clone, Debug)]
-pub(super) enum State {
-    Serving {
-        route: Arc<Route>,
-        version: u64,
-    },
-    /// Requests wait, and hear why.
-    Held(Delay),
+    /// `None` for the base, which needs no slot.
+    pub(super) slot: Option<SlotHolder>,
 }
 
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) client: Client,
     process: Process,
-    pub(super) state: watch::Sender<State>,
-    /// Cancelled when it fails or is dropped. The tokens of routes are its children.
+    /// Cancelled when it fails or is dropped. The tokens of its tenants are its children.
     pub(super) stopped: CancellationToken,
     cause: OnceLock<String>,
     /// Requests that vLLM has now.
     pub(super) running: AtomicUsize,
     /// Grows whenever the engine shows that it computes.
     heartbeats: AtomicU64,
-    errors: AtomicUsize,
+    /// The number of models that it serves.
+    pub(super) tenants: AtomicUsize,
+    /// A permit for each request that runs.
+    pub(super) batch: Semaphore,
+    adapter_slots: AdapterSlots,
+    /// Whether a grammar has written the file with the bytes of each token.
+    pub(super) has_vocabulary: Mutex<bool>,
     pub(super) metrics: Mutex<Metrics>,
 }
 
 impl Server {
-    pub(super) fn new(client: Client, process: Process) -> Self {
+    pub(super) fn new(client: Client, process: Process, options: &SamplerOptions) -> Self {
         Self {
             client,
             process,
-            state: watch::Sender::new(State::Held(Delay::Loading)),
-            stopped: CancellationToken::new(),
+            stopped: options.retired.child_token(),
             cause: OnceLock::new(),
             running: AtomicUsize::new(0),
             heartbeats: AtomicU64::new(0),
-            errors: AtomicUsize::new(0),
+            tenants: AtomicUsize::new(0),
+            batch: Semaphore::new(options.batch.sequences),
+            adapter_slots: AdapterSlots::new(options.adapter_slots),
+            has_vocabulary: Mutex::new(false),
             metrics: Mutex::default(),
         }
     }
@@ -91,18 +87,9 @@ impl Server {
         Some(if lines.is_empty() { cause.clone() } else { format!("{cause}. Its last lines:\n{}", lines.join("\n")) })
     }
 
-    /// Waits until requests may run.
-    pub(super) async fn route(&self) -> Result<(Arc<Route>, u64), EngineError> {
-        let mut states = self.state.subscribe();
-        while !self.stopped.is_cancelled() {
-            if let State::Serving { route, version } = &*states.borrow_and_update()
-                && !route.closed.is_cancelled()
-            {
-                return Ok((route.clone(), *version));
-            }
-            self.stopped.run_until_cancelled(states.changed()).await;
-        }
-        Err(EngineError::Stopped)
+    /// Waits until vLLM's batch has room for the adapter of `route`, and keeps that while the result lives.
+    pub(super) async fn slot_for(&self, route: &Route) -> Option<Arc<OwnedSemaphorePermit>> {
+        self.adapter_slots.take(route.slot.as_ref()?).await
     }
 
     pub(super) fn heartbeats(&self) -> u64 {
@@ -112,16 +99,6 @@ impl Server {
     /// Notes that a request got tokens or scores.
     pub(super) fn heard(&self) {
         self.heartbeats.fetch_add(1, Relaxed);
-        self.errors.store(0, Relaxed);
-    }
-
-    /// Notes that vLLM broke a request off, and returns the error with which it continues elsewhere.
-    pub(super) fn lost(&self, error: &SamplerError) -> EngineError {
-        tracing::warn!(%error, "vLLM did not finish a request");
-        if self.errors.fetch_add(1, Relaxed) + 1 >= ERRORS_MAX {
-            self.fail(format_args!("{ERRORS_MAX} requests in a row failed, the last because {error}"));
-        }
-        EngineError::Stopped
     }
 
     /// Checks the end of a completion for the weights that vLLM says it came from.
@@ -138,8 +115,7 @@ impl Server {
     pub(super) async fn watch(&self, stall_limit: Duration) {
         // Ticks are counted, so neither a suspended machine looks like a stall, nor does a pause between requests hide one.
         let (mut heartbeats, mut silence) = (self.heartbeats(), Duration::ZERO);
-        while !self.stopped.is_cancelled() {
-            tokio::time::sleep(TICK).await;
+        while self.stopped.run_until_cancelled(tokio::time::sleep(TICK)).await.is_some() {
             if heartbeats != self.heartbeats() {
                 (heartbeats, silence) = (self.heartbeats(), Duration::ZERO);
             } else if self.running.load(Relaxed) > 0 {
@@ -151,6 +127,7 @@ impl Server {
                 self.fail(format_args!("vLLM is stuck: it has requests, and computed no token for {stall_limit:?}"));
             }
         }
+        self.process.kill();
     }
 
     /// Keeps the metrics up to date. A long prompt gives no token for a while, but each of its chunks fills the cache.

@@ -41,7 +41,7 @@ impl Card {
         }
         let manifest = Manifest { len_bytes: self.weights_len_bytes, ..Manifest::of(&[]) };
         let (weights, outlook) =
-            (WeightFiles::new(manifest, self.weights.clone()), Outlook { may_train: true, lora_rank: None });
+            (WeightFiles::new(manifest, self.weights.clone()), Outlook { may_train: true, ..Outlook::default() });
         let compute = ExternalCompute::new(options, installation, &mut DeviceRecord::default());
         compute.start_engine(&files, &weights.into(), PolicyVersion(1), outlook).unwrap()
     }
@@ -205,19 +205,21 @@ fn a_sampler_that_takes_turns_frees_its_gpu_and_wakes_with_a_new_adapter() {
         context_len: plan.context_len,
         batch: plan.batch,
         max_lora_rank: 16,
+        adapter_slots: 2,
+        retired: Default::default(),
         sleeps: true,
         flags: VllmFlags::default(),
     };
     let base =
         ModelDir::create(&card.python, &[("config.json".into(), card.config.clone())].into(), &card.weights).unwrap();
     let sampler = VllmSampler::start(options, &SamplerWeights { base: base.clone(), adapters: None }, 1).unwrap();
-    sampler.sleep().unwrap();
+    sampler.process().sleep().unwrap();
     let Some(Event::Offloaded { used_bytes, .. }) = card.events().pop() else { panic!("it has slept") };
     eprintln!("vLLM keeps {} MiB while it sleeps", used_bytes >> 20);
     assert!(used_bytes < 512 << 20, "the plan counts 1 GiB, with the CUDA context");
     let adapters = Some(adapters_on(&[("model.layers.0.self_attn.v_proj".into(), [1024, 2048])], 16, 0.1, None));
     sampler.swap_weights(&SamplerWeights { base, adapters }, 2).unwrap();
-    sampler.wake().unwrap();
+    sampler.process().wake().unwrap();
     let (sink, stream) = Stream::new(Duration::ZERO);
     sampler.generate(request(&[7, 8, 9], 20, drawn()), sink).unwrap();
     assert_eq!(stream.tokens().iter().map(|token| token.policy_version).collect::<Vec<_>>(), [2; 20]);

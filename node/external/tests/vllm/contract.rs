@@ -343,14 +343,24 @@ fn vllm_keeps_the_contract() {
     assert_eq!(sampler.numeric_class(), format!("vllm-{}-cpu-f32", pinned.rsplit_once('.').unwrap().0));
     let last = contract(&sampler, &python, &first);
 
-    sampler.sleep().unwrap();
+    sampler.process().sleep().unwrap();
     let (waiting, next) = (sampler.start(request(&[1, 2], 2, seeded(1, 1.0))), last.with_adapters(7, 0.02));
     sampler.swap(&next);
     assert_eq!(waiting.until(Delay::Training), []);
-    sampler.wake().unwrap();
+    sampler.process().wake().unwrap();
     next.assert_drew(&[1, 2], &waiting.tokens(), 1.0);
     let stats = sampler.stats();
     assert!(stats.policy_version == 7 && stats.generated_tokens > 200 && stats.prompt_tokens > 1000, "{stats:?}");
+
+    // Three models have only two slots for their adapters, and a fourth brings one that is broken.
+    let versions = [(11, 0.03), (12, 0.04)].map(|(number, size)| last.with_adapters(number, size));
+    let others = [0, 1].map(|index| sampler.process().add(&versions[index].files, 11 + index as u64).unwrap());
+    let all = [(&sampler, &next), (&others[0], &versions[0]), (&others[1], &versions[1])];
+    let streams = all.map(|(model, version)| (model.start(request(&[1, 2], 12, seeded(1, 1.0))), version));
+    let broken = SamplerWeights { adapters: Some(adapters(4, f32::NAN, None)), ..next.files.clone() };
+    sampler.process().add(&broken, 1).unwrap_err();
+    streams.into_iter().for_each(|(stream, version)| version.assert_drew(&[1, 2], &stream.tokens(), 1.0));
+    drop(others);
 
     // vLLM loads an adapter on this matrix, and does not apply it.
     let ignored = adapters_on(&[("model.embed_tokens".into(), [264, 128])], 4, 0.05, None);

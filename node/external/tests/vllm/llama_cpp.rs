@@ -172,7 +172,7 @@ fn auto_gives_llama_cpp_the_models_that_it_serves_better() {
         free_bytes: 7 << 30,
         shares_memory: false,
     };
-    let [member, volunteer] = [true, false].map(|may_train| Outlook { may_train, lora_rank: Some(16) });
+    let [member, volunteer] = &[true, false].map(|may_train| Outlook { model: None, may_train, lora_rank: Some(16) });
     for (preference, other_gib, model, mb, outlook, expected) in [
         (Preference::BeforeBuiltin, 64, "qwen3-8b-int4", 6400, member, Some(true)),
         (Preference::BeforeBuiltin, 64, "qwen3.5-4b-int4", 3900, member, Some(true)),

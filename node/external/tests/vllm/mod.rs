@@ -93,6 +93,8 @@ fn options(python: &Python) -> SamplerOptions {
         context_len: 512,
         batch: batch(16),
         max_lora_rank: 4,
+        adapter_slots: 2,
+        retired: Default::default(),
         sleeps: true,
         flags: VllmFlags::default(),
     }

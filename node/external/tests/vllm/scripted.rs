@@ -1,5 +1,7 @@
 //! The sampler against a vLLM that dies, hangs and lies.
 
+mod sharing;
+
 use super::*;
 use starling_compute::{Grammars, ScoreRequest};
 use starling_external::{SamplerError, SamplerTimeouts, SamplerWeights, VllmSampler};
@@ -283,15 +285,15 @@ fn a_completion_keeps_its_adapter_for_one_swap() {
 fn requests_and_swaps_wait_while_it_sleeps() {
     let (script, sampler) = Script::started("");
     let ((stream, first), from) = (stalled(&script, &sampler), script.log().len());
-    sampler.sleep().unwrap();
-    sampler.sleep().unwrap();
+    sampler.process().sleep().unwrap();
+    sampler.process().sleep().unwrap();
     script.set("");
     let before = [vec![first], stream.until(Delay::Training)].concat();
     sampler.swap_weights(&script.other_base(), 2).unwrap();
     sampler.swap_weights(&script.other_base(), 3).unwrap();
     assert_eq!((stream.until(Delay::Training), script.calls(from)), (vec![], vec!["/sleep".into()]));
-    sampler.wake().unwrap();
-    sampler.wake().unwrap();
+    sampler.process().wake().unwrap();
+    sampler.process().wake().unwrap();
     let after = stream.tokens();
     assert!(after.iter().all(|token| token.policy_version == 3));
     assert_is_whole(&[before, after].concat());
@@ -302,10 +304,10 @@ fn requests_and_swaps_wait_while_it_sleeps() {
 #[test]
 fn weights_that_sleep_has_changed_never_serve() {
     let (script, sampler) = Script::started("");
-    sampler.sleep().unwrap();
+    sampler.process().sleep().unwrap();
     let stream = start(&sampler, 9);
     script.set("corrupt");
-    sampler.wake().unwrap_err();
+    sampler.process().wake().unwrap_err();
     assert_failed(&sampler, "differ from those before it slept");
     assert!(matches!(stream.rest(), (tokens, Err(EngineError::Stopped)) if tokens.is_empty()));
 }

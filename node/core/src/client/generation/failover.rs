@@ -181,7 +181,11 @@ impl Generation {
                     self.open_attempt(target);
                     return Ok(());
                 }
-                target => self.describe_wait(target.is_some()),
+                Some(_) => self.describe_wait(true),
+                None => {
+                    self.inner.ask_to_load(&self.request.model, &mut self.load_calls);
+                    self.describe_wait(false)
+                }
             };
             let model = &self.request.model;
             let config = &self.inner.config;
@@ -207,7 +211,7 @@ impl Generation {
         let missing = if !self.request.images.is_empty() {
             format!("a server of model {model} that takes images: {VISION_ENGINE}")
         } else if self.inner.core.models().servers_of(model).is_empty() {
-            format!("a server of model {model}: no live one has it loaded")
+            format!("a server of model {model}: no live one has it loaded{}", self.inner.describe_unserved(model))
         } else {
             format!(
                 "a server of model {model}: those that have it loaded have no invitation, and get only training episodes of agents in a sandbox or with --trust-strangers"

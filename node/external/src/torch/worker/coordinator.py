@@ -221,6 +221,9 @@ class Coordinator:
     def offload(self) -> Reply:
         return self.ranks.call("offload")[0]
 
+    def limit(self, memory_bytes: int | None) -> Reply:
+        return self.ranks.call("limit", memory_bytes=memory_bytes)[0]
+
 
 def answer(coordinator: Coordinator, message: wire.Message) -> tuple[dict[str, Any], memoryview]:
     """An exception that no reply stands for ends the trainer."""

@@ -89,9 +89,7 @@ class Rank:
         for model in self.models:
             model.check_head(probe)
         if self.device.type == "cuda":
-            if memory_bytes is not None:
-                # The allocator would otherwise keep what it has freed, and a sampler beside it could not restart.
-                torch.cuda.set_per_process_memory_fraction(min(1.0, memory_bytes / torch.cuda.mem_get_info()[1]))
+            self.limit(memory_bytes)
             start_checks.choose_fusion(self.models[0], probe)
         activations = memory.measure(self.models[0], probe)
         self.clear()
@@ -204,4 +202,13 @@ class Rank:
         self.is_offloaded = True
         self._move(torch.device("cpu"))
         free_cache()
+        return DONE
+
+    def limit(self, memory_bytes: int | None) -> Reply:
+        """The allocator would otherwise keep what it has freed, and no other engine on its GPU could use that."""
+        self.clear()
+        if self.device.type == "cuda":
+            free_cache()
+            total = torch.cuda.mem_get_info()[1]
+            torch.cuda.set_per_process_memory_fraction(min(1.0, (memory_bytes or total) / total))
         return DONE
