@@ -3,6 +3,7 @@
 //! One request-response protocol carries [`Service`] calls, one stream protocol carries generation, and
 //! gossip carries [`Gossip`]. Bodies of rollouts and weights never travel by gossip.
 
+pub mod episodes;
 mod leader;
 mod models;
 mod scoring;
@@ -132,6 +133,9 @@ pub enum Gossip {
     Node(SignedRecord),
     /// A model's group, on [`Topic::Models`].
     Model(ModelAnnouncement),
+    /// A digest of the quiet models that the sender knows, on [`Topic::Models`]. It replaces their repeated
+    /// announcements: a node with another digest asks for the list.
+    QuietModels(Hash),
 }
 
 /// Calls to a holder of rollouts.

@@ -4,7 +4,7 @@ use crate::event::{Event, NodeIx};
 use crate::scenario::{Admission, Scenario};
 use crate::sim::gpu;
 use serde::Serialize;
-use starling_protocol::RolloutId;
+use starling_protocol::{JobId, ModelName, RolloutId};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::ops::Range;
@@ -29,7 +29,7 @@ pub enum Loss {
     Stale,
 }
 
-/// The figures of a run with one model.
+/// The figures of a run. The steps of several models count together.
 #[derive(Clone, Debug, Serialize)]
 pub struct Throughput {
     /// Mean time between two versions, from the end of the warm-up to the heal.
@@ -87,7 +87,10 @@ impl fmt::Display for Throughput {
 /// Collects a [`Throughput`].
 #[derive(Debug, Default)]
 pub(crate) struct Meter {
-    models: u32,
+    models: usize,
+    steps_by_model: BTreeMap<ModelName, usize>,
+    /// The index in `steps` of the last step of any model's warm-up.
+    warm_from: usize,
     warmup_steps: usize,
     staleness_max: usize,
     tokens_per_s: f64,
@@ -104,7 +107,7 @@ pub(crate) struct Meter {
     lost: BTreeMap<Loss, u64>,
     busy: BTreeMap<(NodeIx, Work), Vec<Range<Duration>>>,
     /// The mean staleness of each step, by its number.
-    pub(crate) staleness: BTreeMap<u64, f64>,
+    pub(crate) staleness: BTreeMap<(u64, JobId), f64>,
     pub(crate) sampled: BTreeMap<NodeIx, u64>,
     pub(crate) state_sizes: BTreeMap<&'static str, Vec<usize>>,
     pub(crate) prefill_new: u64,
@@ -123,9 +126,9 @@ impl Meter {
             of_invited += if group.admission == Admission::Invited { f64::from(group.count) * speed } else { 0.0 };
         }
         Self {
-            models: job.models,
+            models: job.models as usize,
             warmup_steps: job.warmup_steps,
-            staleness_max: job.staleness_max as usize,
+            staleness_max: job.staleness_max as usize * job.models as usize,
             tokens_per_s: speeds.iter().sum(),
             speeds,
             trainers_tokens_per_s: (job.adapter_mib > 0).then_some(of_invited),
@@ -137,9 +140,14 @@ impl Meter {
         match event {
             Event::Healed => self.healed = Some(at),
             // Every replica applies the step.
-            Event::Applied { consumed, .. } if consumed.iter().any(|id| self.waiting.contains_key(id)) => {
+            Event::Applied { model, consumed, .. } if consumed.iter().any(|id| self.waiting.contains_key(id)) => {
                 let tokens: u64 = consumed.iter().filter_map(|id| Some(self.waiting.remove(id)?.0)).sum();
                 self.trained += consumed.len() as u64;
+                let steps = self.steps_by_model.entry(model.clone()).or_default();
+                *steps += 1;
+                if *steps <= self.warmup_steps {
+                    self.warm_from = self.steps.len();
+                }
                 self.steps.push((at, tokens + self.steps.last().map_or(0, |(_, before)| *before)));
             }
             _ => {}
@@ -163,10 +171,10 @@ impl Meter {
         times.push(time);
     }
 
-    /// `None` with several models, or without a step behind the warm-up.
+    /// `None` without a step behind the warm-up.
     pub(crate) fn finish(mut self) -> Option<Throughput> {
         let before_heal = self.steps.partition_point(|(at, _)| self.healed.is_none_or(|healed| *at <= healed));
-        let measured = self.steps.get(self.warmup_steps.saturating_sub(1)..before_heal).filter(|_| self.models == 1)?;
+        let measured = self.steps.get(self.warm_from..before_heal)?;
         let &[(from, before), .., (to, after)] = measured else { return None };
         let steps = (measured.len() - 1) as f64;
         let (mut training_s, mut training_tokens) = (0.0, 0.0);
@@ -192,7 +200,12 @@ impl Meter {
             trained_tokens: tokens as f64 / self.trained as f64,
             prefill_ratio: (self.prefill_computed > 0).then(|| self.prefill_computed as f64 / self.prefill_new as f64),
             busy: self.busy,
-            staleness: self.staleness.values().skip(self.warmup_steps.max(1)).take(measured.len() - 1).sum::<f64>()
+            staleness: self
+                .staleness
+                .values()
+                .skip(self.warmup_steps.max(1) * self.models)
+                .take(measured.len() - 1)
+                .sum::<f64>()
                 / steps,
             sampled: self.sampled,
             state_sizes: self.state_sizes,

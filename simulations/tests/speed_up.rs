@@ -18,18 +18,20 @@ struct Pool {
     episodes: u32,
     /// At full size. It allows for ten steps of warm-up and at least as many that are measured.
     duration_s: u32,
+    /// Equal jobs, each with a model of its own.
+    jobs: u32,
 }
 
 impl Pool {
     fn scenario(self) -> String {
-        let Self { friends, volunteers, rank, episodes, duration_s } = self;
+        let Self { friends, volunteers, rank, episodes, duration_s, jobs } = self;
         let scaled = |value: u32| f64::from(value) / f64::from(SCALE);
         // Adapters have 4 MiB for each rank. Links are twice as fast and adapters a quarter as large, since servers would
         // not pass on an eighth of the smallest ones to each other.
         let home = "role = 'server', uplink_mbit_s = 40, downlink_mbit_s = 200";
         let mut nodes = vec![format!(
             "{{ name = 'owner', role = 'server,client', device = 'd0', slots = {}, uplink_mbit_s = 80, downlink_mbit_s = 400 }}",
-            5 * episodes
+            5 * episodes * jobs
         )];
         if friends > 0 {
             nodes.push(format!("{{ name = 'friend', device = 'd0', count = {friends}, {home} }}"));
@@ -54,7 +56,11 @@ impl Pool {
             ));
         }
         lines.extend([
-            format!("node = [{}]\n[job]\ngroups_per_step = {}\nadapter_mib = {rank}", nodes.join(","), episodes / 8),
+            format!(
+                "node = [{}]\n[job]\nmodels = {jobs}\ngroups_per_step = {}\nadapter_mib = {rank}",
+                nodes.join(","),
+                episodes / 8
+            ),
             format!(
                 "lengths = {{ mean = {}, sigma = 0.9, max = {}, tool_s = {} }}",
                 2000 / SCALE,
@@ -82,9 +88,25 @@ impl Pool {
     }
 }
 
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn three_jobs_use_a_pool_better_than_one() {
+    let one = Pool { friends: 7, volunteers: 0, rank: 16, episodes: 128, duration_s: 3600, jobs: 1 };
+    let three = Pool { duration_s: 7000, jobs: 3, ..one };
+    let gains = [1, 2, 3].map(|seed| three.episodes_per_hour(seed) / one.episodes_per_hour(seed));
+    eprintln!("three jobs train {gains:.2?} times as many episodes as one");
+    assert!(gains.iter().all(|gain| *gain >= 1.35));
+}
+
 fn check_targets(seed: u64) {
-    let pool =
-        |friends, volunteers, rank, episodes, duration_s| Pool { friends, volunteers, rank, episodes, duration_s };
+    let pool = |friends, volunteers, rank, episodes, duration_s| Pool {
+        friends,
+        volunteers,
+        rank,
+        episodes,
+        duration_s,
+        jobs: 1,
+    };
     let targets = [
         (pool(0, 0, 16, 128, 12_000), 1.0),
         (pool(7, 56, 4, 512, 4400), 10.0),

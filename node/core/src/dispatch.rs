@@ -36,6 +36,9 @@ impl Inbound for Dispatch {
     async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
         let (core, services) = (&self.0, self.0.services());
         let request = Request::decode(service, &body)?;
+        if let Request::Leader(LeaderCall { model, ask: Ask::Propose { .. } | Ask::Job(_) }) = &request {
+            services.groups.wake_for(from, model).await;
+        }
         core.note_work(from, &request);
         if let Some(leader) = core.redirect(&request) {
             return Ok(encode(&leader).into());
@@ -106,6 +109,7 @@ impl Inbound for Dispatch {
                 }
                 verdict
             }
+            (Topic::Models, Ok(Gossip::QuietModels(digest))) => core.models().on_digest(from, digest),
             (_, Ok(_)) => Verdict::Reject, // a valid message on the wrong topic
             // Newer nodes behind this one may know it.
             (_, Err(DecodeError::Newer { .. })) => Verdict::Accept,
@@ -219,6 +223,9 @@ impl NodeCore {
             Ask::Survey => Ok(LeaderReply::MemberState(groups.on_survey(from, &model).await)),
             Ask::Meet { branch, pause } => Ok(groups.on_meet(from, &model, branch, pause).await),
             Ask::Resign => Ok(groups.on_resign(from, &model).await),
+            Ask::Propose { entry, .. } if entry.author().is_some_and(|author| author != from) => {
+                Ok(LeaderReply::Refused("the entry names another node as its author".into()))
+            }
             Ask::Propose { entry, since } if groups.has_applied(&model, &entry, since).await => Ok(LeaderReply::Done),
             Ask::Propose { entry, .. } => Ok(groups.on_propose(from, &model, *entry).await),
             Ask::LeaseClock => Ok(self.leader(&model).map_or_else(no_leader, |l| LeaderReply::LeaseClock(l.now()))),

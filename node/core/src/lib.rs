@@ -4,14 +4,18 @@
 //! tokio's clock, so that the same code runs in a node and in the simulator.
 
 pub mod access;
+mod assignment;
 pub mod blobs;
 pub mod client;
 pub mod consensus;
 mod constraints;
+mod creation;
 mod credit;
 mod deadlines;
 pub mod disk_health;
 mod dispatch;
+mod episode_list;
+mod history;
 pub mod hosting;
 pub mod leader;
 pub mod maintenance;

@@ -52,6 +52,11 @@ impl NodeCore {
         };
         let (view, state) = (view.get(), state.get());
         let leader = self.leader(model);
+        let mut activity = leader.as_ref().map(|l| l.activity()).unwrap_or_default();
+        if view.is_quiet {
+            activity.doing = "no job: its group is quiet until a command needs it".into();
+            activity.redacted.clone_from(&activity.doing);
+        }
         ModelStatus {
             member: true,
             version: Some(state.version),
@@ -70,12 +75,13 @@ impl NodeCore {
             consumed: state.consumed_count(),
             terms: state.terms.clone(),
             agents: leader.as_ref().map(|l| l.deployments()).unwrap_or_default(),
-            activity: leader.as_ref().map(|l| l.activity()).unwrap_or_default(),
+            activity,
             ledger: leader.as_ref().and_then(|l| l.ledger_status()),
             jobs: state.jobs.iter().map(JobStatus::from).collect(),
             servers: state.servers.clone(),
             layout: state.layout,
             pins: state.pins.clone(),
+            checkpoints: state.kept_versions(),
             set_aside: state.set_aside.clone(),
             meeting: self.groups().meeting_wait(model),
             log_len: self.groups().log_len(model),
@@ -94,6 +100,7 @@ impl NodeCore {
         if self.groups().level_for(model, peer) < Level::Invited {
             let state = state.get();
             (status.optimizer_state, status.pins, status.set_aside, status.meeting) = Default::default();
+            status.checkpoints.clear();
             status.activity.doing.clone_from(&status.activity.redacted);
             status.agents.redact();
             if let Some(ledger) = &mut status.ledger {
@@ -123,6 +130,10 @@ impl NodeCore {
         let here = self.model_status(model);
         if here.is_leader {
             return Ok(here);
+        }
+        // A quiet group has no leader, and each member with the whole log knows as much as one.
+        if let Some(known) = self.models().get(model).filter(|known| known.quiet) {
+            return if here.log_len >= known.log_len { Ok(here) } else { self.status_at_group(model).await };
         }
         if here.leader.is_none() {
             return Err(StatusError::NoLeader { model: model.clone(), wait: here.wait });

@@ -1,5 +1,6 @@
 //! The directory of the mesh's models, also for a node without a group: leader, voters and servers of each.
 
+mod digest;
 mod lease_clocks;
 mod rosters;
 
@@ -9,6 +10,7 @@ use crate::blobs::Swarm;
 use crate::deadlines::Deadlines;
 use crate::membership::Membership;
 use crate::runtime::spawn;
+use digest::Digests;
 use lease_clocks::LeaseClocks;
 use parking_lot::{Mutex, MutexGuard};
 use rosters::Wanted;
@@ -37,7 +39,7 @@ const PROPOSE_LIMIT: Duration = Duration::from_secs(15);
 
 /// A model that nobody announced for this long is asked for: gossip may not reach this node, as happens for a while
 /// when it came back before its peers noticed that it had gone. Three beats of the model's leader.
-const QUIET: Duration = Duration::from_secs(6);
+const UNHEARD: Duration = Duration::from_secs(6);
 /// Limit of such a question; the next beat asks another node.
 const ASK_LIMIT: Duration = Duration::from_secs(2);
 /// An owner's decision is told to a model's voters so long after its leader got it. Usually the log has it by then.
@@ -75,6 +77,7 @@ pub struct Models {
     authorization: Arc<Authorization>,
     /// Rosters that are asked for.
     wanted: Mutex<Wanted>,
+    digests: Mutex<Digests>,
     lease_clocks: LeaseClocks,
     deadlines: Deadlines,
 }
@@ -113,6 +116,7 @@ impl Models {
             asking: AtomicBool::new(false),
             authorization,
             wanted: Mutex::default(),
+            digests: Mutex::default(),
             lease_clocks: LeaseClocks::default(),
             deadlines: Deadlines::default(),
         })
@@ -176,7 +180,11 @@ impl Models {
                 // Whatever a banned node claimed outranks nothing.
                 let is_void = old.announced.dropped && !old.is_drop_confirmed && !a.dropped
                     || self.authorization.level_for(&model, old.from) == Level::ShutOut;
-                let is_older = !prevails.unwrap_or(rank(&old.announced) <= rank(&a)) && !is_void;
+                // No later beat would correct a stale announcement of a quiet model.
+                let is_stale = (old.announced.quiet || a.quiet)
+                    && rank(&old.announced) == rank(&a)
+                    && (a.log_len, a.quiet) < (old.announced.log_len, old.announced.quiet);
+                let is_older = (is_stale || !prevails.unwrap_or(rank(&old.announced) <= rank(&a))) && !is_void;
                 if is_confirmed && (!is_older || from == self.transport.local()) {
                     old.voters.clone_from(&a.voters);
                 }
@@ -215,18 +223,20 @@ impl Models {
 
     /// Asks another node for its models if gossip has brought none of late. For a slow beat; does not wait, and asks
     /// nothing while a question is under way.
-    pub fn ask_if_quiet(self: &Arc<Self>) {
-        let quiet = {
+    pub fn ask_if_unheard(self: &Arc<Self>) {
+        let lacks_digest = self.digests.lock().are_unheard();
+        let is_unheard =
+            |k: &DirectoryEntry| if k.announced.quiet { lacks_digest } else { k.heard.elapsed() >= UNHEARD };
+        let is_due = {
             let known = self.lock();
             // Without a model the reply also brings the decisions of the interim roster.
-            known.values().all(|k| k.announced.dropped) || known.values().any(|k| k.heard.elapsed() >= QUIET)
+            known.values().all(|k| k.announced.dropped) || known.values().any(is_unheard)
         };
-        if !quiet || self.asking.swap(true, Ordering::Relaxed) {
+        if !is_due || self.asking.load(Ordering::Relaxed) {
             return;
         }
         let others = self.believed();
         if others.is_empty() {
-            self.asking.store(false, Ordering::Relaxed);
             return;
         }
         let mut peer = others[self.asked.fetch_add(1, Ordering::Relaxed) % others.len()];
@@ -234,10 +244,21 @@ impl Models {
             // Where a mesh has more nodes than a node has connections, all would dial the same few holders.
             peer = self.transport.connected_after(peer).unwrap_or(peer);
         }
+        self.ask_for_list(peer);
+    }
+
+    /// Asks `peer` for its models, unless a question is under way. Returns whether it asks.
+    fn ask_for_list(self: &Arc<Self>, peer: NodeId) -> bool {
+        if self.asking.swap(true, Ordering::Relaxed) {
+            return false;
+        }
         let models = self.clone();
         drop(spawn(async move {
             let answer = models.ask(peer, &ModelsCall::List).await;
             models.asking.store(false, Ordering::Relaxed);
+            if answer.is_some() {
+                models.digests.lock().heard = Some(Instant::now());
+            }
             let ModelsReply { models: announced, decisions, .. } = answer.unwrap_or_default();
             for a in announced {
                 models.on_announcement(peer, a);
@@ -249,6 +270,7 @@ impl Models {
                 }
             }
         }));
+        true
     }
 
     /// Live servers and witnesses, besides this node, whose word counts; whoever has a say if there are none.
@@ -271,13 +293,29 @@ impl Models {
     /// The mesh's models, by name.
     #[must_use]
     pub fn list(&self) -> Vec<ModelAnnouncement> {
-        self.reported().into_iter().filter(|a| !a.dropped).collect()
+        self.matching(|a| !a.dropped)
+    }
+
+    /// The models that have a running job, by name.
+    #[must_use]
+    pub fn running(&self) -> Vec<ModelAnnouncement> {
+        self.matching(|a| !a.dropped && a.running_job.is_some())
+    }
+
+    pub(crate) fn matching(&self, is_wanted: impl Fn(&ModelAnnouncement) -> bool) -> Vec<ModelAnnouncement> {
+        self.lock().values().map(|k| &k.announced).filter(|a| is_wanted(a)).cloned().collect()
+    }
+
+    /// Whether a model is known that was not dropped; `None` if none is known at all.
+    pub(crate) fn has_any(&self) -> Option<bool> {
+        let known = self.lock();
+        (!known.is_empty()).then(|| known.values().any(|k| !k.announced.dropped))
     }
 
     /// The mesh's models with those that were dropped, so that other nodes hear of the end.
     #[must_use]
     pub fn reported(&self) -> Vec<ModelAnnouncement> {
-        self.lock().values().map(|k| k.announced.clone()).collect()
+        self.matching(|_| true)
     }
 
     /// The newest announcement of `model`; `None` if it was dropped.
@@ -322,6 +360,12 @@ impl Models {
             *node != self.transport.local()
                 && Permission::Serve.is_granted(self.authorization.level_for(model, *node), announced.strangers())
         });
+        let servers = self.servers_of(model);
+        if servers.contains(&self.transport.local()) {
+            // A server that works for another job does not fetch this model's next version.
+            let busy: BTreeSet<NodeId> = self.running().iter().flat_map(|job| self.servers_of(&job.model)).collect();
+            all.retain(|node| *node == leader || servers.contains(node) || !busy.contains(node));
+        }
         Some(Swarm { leader: all.remove(all.iter().position(|node| *node == leader)?), peers: all })
     }
 
@@ -336,6 +380,11 @@ impl Models {
                 all.insert(0, leader);
             }
             all.extend(a.voters);
+            if a.running_job.is_none() {
+                // The replicas of a model that nobody has loaded may lie on any invited holder.
+                let holders = self.membership.live_holders().into_iter();
+                all.extend(holders.filter(|node| self.authorization.level_for(model, *node) >= Level::Invited));
+            }
         }
         let mut seen = BTreeSet::new();
         all.retain(|n| seen.insert(*n) && self.membership.is_live(*n));
@@ -345,7 +394,8 @@ impl Models {
     /// The leader and the voters of `model`, in the order in which they are best asked. A node without a connection may be
     /// gone though it still counts as alive: it comes last.
     pub(crate) fn group_of(&self, model: &ModelName) -> Vec<NodeId> {
-        let Some(known) = self.get(model) else { return Vec::new() };
+        // The steps and jobs of a dropped model stay readable.
+        let Some(known) = self.lock().get(model).map(|k| k.announced.clone()) else { return Vec::new() };
         let leader = known.leader.map(|(n, _)| n);
         let voters = known.voters.into_iter().filter(|n| Some(*n) != leader);
         let is_near = |n: &NodeId| *n == self.transport.local() || self.transport.is_connected(*n);

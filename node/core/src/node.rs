@@ -1,9 +1,9 @@
 //! The composition of a node: its services, and what it announces.
 
-use crate::access::authorization::{Authorization, Invitation};
+use crate::access::authorization::{Authorization, Invitation, MODELS_MAX};
 use crate::access::invited::Invited;
 use crate::blobs::{BlobError, Blobs};
-use crate::consensus::{CreateError, GroupConfig, Groups, ProposeError};
+use crate::consensus::{CreateError, GROUPS_PER_INVITER_MAX, GroupConfig, Groups, ProposeError};
 use crate::disk_health::WatchedStore;
 use crate::hosting::Hosting;
 use crate::leader::{Clock, Judges, Leader, LeaderContext};
@@ -17,11 +17,12 @@ use crate::{FailedTransfers, TransferError, watch};
 use parking_lot::Mutex;
 use starling_compute::Compute;
 use starling_protocol::codec::encode;
-use starling_protocol::control::{ControlEntry, ModelFiles};
+use starling_protocol::control::ControlEntry;
 use starling_protocol::manifest::{Layout, Manifest};
 use starling_protocol::node_status::DrainReport;
 use starling_protocol::permission::Unauthorized;
 use starling_protocol::record::{DeviceRecord, Fitness, Intake, NodeRecord, Role};
+use starling_protocol::resume::ModelSeed;
 use starling_protocol::roster::{Credential, Level, Roster, Strangers};
 use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::wire::{self, Ask, Gossip, LeaderReply, ModelAnnouncement, Topic};
@@ -52,9 +53,12 @@ const VOTERS_MAX: usize = 5;
 /// A model was not created, or not completely. Trying again is safe.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateModelError {
-    /// Only servers create models.
-    #[error("this node is not a server: create the model on one that is")]
-    NotAServer,
+    /// A node that is not a server needs one to create the model for it.
+    #[error("this node is not a server, and no invited server of release 0.6.0 or newer is online to create the model")]
+    NoServer,
+    /// The server that was asked has refused or failed.
+    #[error("the server {} did not create the model: {why}", .server.short())]
+    AtServer { server: NodeId, why: String },
     /// Only invited nodes create models.
     #[error(transparent)]
     Unauthorized(#[from] Unauthorized),
@@ -64,6 +68,12 @@ pub enum CreateModelError {
     /// The name belongs to a model that exists.
     #[error("model {0} exists already")]
     Exists(ModelName),
+    /// The mesh or this server has reached its limit; permanent.
+    #[error(
+        "model {0} is one too many: a mesh holds {MODELS_MAX} models and each server creates {GROUPS_PER_INVITER_MAX} of them, \
+         dropped ones included; train an existing model, or use another server or a new mesh"
+    )]
+    TooMany(ModelName),
     /// The weights or files were not stored here.
     #[error(transparent)]
     Blob(#[from] BlobError),
@@ -286,8 +296,7 @@ impl NodeCore {
     /// Whether the mesh has a model, as far as this node knows now or knew when it last ran.
     #[must_use]
     pub fn has_models(&self) -> bool {
-        let known = self.services.models.reported();
-        if known.is_empty() { self.had_models } else { known.iter().any(|a| !a.dropped) }
+        self.services.models.has_any().unwrap_or(self.had_models)
     }
     /// Signs as this node.
     #[must_use]
@@ -396,9 +405,6 @@ impl NodeCore {
     /// # Errors
     /// [`CreateModelError`]
     pub async fn check_new_model(self: &Arc<Self>, model: &ModelName) -> Result<(), CreateModelError> {
-        if !self.has(Role::Server) {
-            return Err(CreateModelError::NotAServer);
-        }
         self.welcome();
         let level = self.level_once_admitted().await;
         if level < Level::Invited {
@@ -410,35 +416,19 @@ impl NodeCore {
         if self.services.models.get(model).is_some() || self.services.groups.state(model).is_some() {
             return Err(CreateModelError::Exists(model.clone()));
         }
+        if self.services.models.reported().len() >= MODELS_MAX || self.services.groups.has_created_too_many() {
+            return Err(CreateModelError::TooMany(model.clone()));
+        }
         Ok(())
     }
 
-    /// Creates a model on this node and the other live servers: base weights and files first on a second holder,
-    /// then the group, then its first entry. Creating a model that exists is refused.
-    ///
-    /// # Errors
-    /// [`CreateModelError`]
-    pub async fn create_model(
-        self: &Arc<Self>,
-        model: &ModelName,
-        weights: Manifest,
-        files: BTreeMap<String, Vec<u8>>,
-    ) -> Result<(), CreateModelError> {
-        self.check_new_model(model).await?;
-        let mut manifests: ModelFiles = BTreeMap::new();
-        for (name, bytes) in files {
-            manifests.insert(name, self.services.blobs.put(bytes).await?);
-        }
-        self.place_on_second(
-            model,
-            weights.hash,
-            std::iter::once(&weights).chain(manifests.values()).cloned().collect(),
-        )
-        .await?;
+    /// Starts the group of a new model, whose files are durable. Its first entry is the whole model.
+    pub(crate) async fn found_model(self: &Arc<Self>, seed: ModelSeed) -> Result<(), CreateModelError> {
+        let ModelSeed { ref model, weights, files, fork, .. } = seed;
         let live = self.services.membership.live();
         let roster = self.services.authorization.found(model, (self.services.clock)(), &live);
         let (layout, founded) = (weights.layout(), roster.clone());
-        let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files: manifests, roster };
+        let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files, roster, fork };
         for tries_left in (0..VOTERS_MAX).rev() {
             match Box::pin(self.services.groups.create(model, &self.voters(&founded, layout), entry.clone())).await {
                 Ok(()) => break,
@@ -551,9 +541,17 @@ impl NodeCore {
         loop {
             self.publish_record();
             self.welcome();
-            self.services.models.ask_if_quiet();
+            self.services.models.ask_if_unheard();
+            let quiet = self.services.models.matching(|a| a.quiet);
+            self.services.models.publish_digest(&quiet);
+            quiet.iter().for_each(|a| self.services.groups.on_announcement(a));
             self.keep_voters();
-            self.services.models.list().iter().filter(|a| a.strangers().may_serve()).for_each(|a| self.serve(&a.model));
+            self.services
+                .models
+                .running()
+                .iter()
+                .filter(|a| a.strangers().may_serve())
+                .for_each(|a| self.serve(&a.model));
             tokio::select! {
                 biased;
                 () = self.shutdown.cancelled() => return,
@@ -626,13 +624,13 @@ impl NodeCore {
             // Gateways send turns to whom says that it serves.
             let draining = record.intake == Intake::Draining;
             record.models = if draining { Vec::new() } else { hosted };
-            record.shorten_reasons();
             record.addresses = self.services.transport.addresses();
             record.public_addresses = self.services.transport.public_addresses();
             record.store = self.services.groups.store_id();
             record.credential = self.shown_invitation();
             record.revision = wire::revision();
             record.sequence = record.sequence.max((self.services.clock)().0) + 1;
+            record.shorten();
             record.clone()
         };
         self.services.membership.publish_record(record, &*self.signer);
@@ -642,14 +640,21 @@ impl NodeCore {
     fn announcement(&self, model: &ModelName) -> Option<ModelAnnouncement> {
         let (view, state) = (self.services.groups.leadership(model)?.get(), self.services.groups.state(model)?.get());
         let voters = self.services.groups.voters(model);
-        if voters.is_empty() {
+        let is_going_quiet = self.services.groups.is_quiet(model) && !view.is_quiet;
+        if voters.is_empty() || is_going_quiet {
             return None;
         }
         Some(ModelAnnouncement {
             model: model.clone(),
             branch: self.services.groups.lineage(model)?.branch,
             voters,
-            leader: view.leader.map(|n| (n, view.term)),
+            leader: if view.is_quiet {
+                self.services.groups.last_leader(model)
+            } else {
+                view.leader.map(|n| (n, view.term))
+            },
+            quiet: view.is_quiet,
+            log_len: self.services.groups.log_len(model),
             version: state.version,
             running_job: state.running_job().map(|j| j.job),
             dropped: state.dropped,
@@ -664,7 +669,9 @@ impl NodeCore {
     /// Announces a model if that is this node's to do: it has a say, and leads, or nobody does.
     fn publish_model(&self, a: ModelAnnouncement) {
         let is_authorized = self.services.authorization.level_for(&a.model, self.node()) >= Level::Invited;
-        let publishes = is_authorized && a.leader.is_none_or(|(leader, _)| leader == self.node());
+        // A node that starts would otherwise flood the mesh with what it knows already.
+        let is_from_store = a.quiet && self.services.invited.has_just_started();
+        let publishes = is_authorized && !is_from_store && a.leader.is_none_or(|(leader, _)| leader == self.node());
         let gossip = publishes.then(|| encode(&Gossip::Model(a.clone())));
         self.services.models.on_announcement(self.node(), a);
         if let Some(gossip) = gossip {
@@ -687,8 +694,9 @@ impl NodeCore {
                 self.services.groups.published().set(&model, Some(state.get()).filter(|s| s.strangers().may_serve()));
             }
             let now = self.announcement(&model);
-            let news = now.clone().map(|a| ModelAnnouncement { version: PolicyVersion::default(), ..a });
-            if news != reported.1 || reported.0.elapsed() >= ANNOUNCE_BEAT {
+            let is_quiet = now.as_ref().is_some_and(|a| a.quiet);
+            let news = now.clone().map(|a| ModelAnnouncement { version: PolicyVersion::default(), log_len: 0, ..a });
+            if is_quiet || news != reported.1 || reported.0.elapsed() >= ANNOUNCE_BEAT {
                 reported = (Instant::now(), news);
                 now.into_iter().for_each(|a| self.publish_model(a));
             }
@@ -697,7 +705,7 @@ impl NodeCore {
                 () = self.shutdown.cancelled() => return,
                 r = leadership.changed() => if r.is_err() { return },
                 r = state.changed() => if r.is_err() { return },
-                () = sleep_until(reported.0 + ANNOUNCE_BEAT) => {}
+                () = sleep_until(reported.0 + ANNOUNCE_BEAT), if !is_quiet => {}
             }
         }
     }

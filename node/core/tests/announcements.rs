@@ -55,6 +55,8 @@ fn announcement(name: &str) -> ModelAnnouncement {
         trusts_strangers: true,
         checks_strangers: false,
         volunteers: None,
+        quiet: false,
+        log_len: 0,
         blocker: None,
     }
 }
@@ -88,10 +90,10 @@ async fn what_a_stranger_says_about_models_changes_nothing() {
 async fn no_more_models_are_known_than_there_may_be() {
     let world = world().await;
     let models = world.core(id(CLIENT)).models().clone();
-    for n in 0..2000 {
+    for n in 0..3000 {
         world.as_node(id(CLIENT), async { models.on_announcement(id(1), announcement(&format!("m{n}"))) }).await;
     }
-    assert_eq!(models.reported().len(), 1024);
+    assert_eq!(models.reported().len(), 2048);
 }
 
 fn decision(world: &World, change: Change) -> ControlEntry {

@@ -54,6 +54,7 @@ fn replica(steps: u64) -> Replica {
     let files = BTreeMap::from([("config.json".to_owned(), blob(2))]);
     let mut apply = |entry| assert_eq!(state.apply(Term(1), &entry), Applied::Yes);
     apply(ControlEntry::ModelCreated {
+        fork: None,
         model: model(),
         weights: weights[0].clone(),
         files,

@@ -94,6 +94,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         Action::Stand => raft(&RaftRequest::Vote(fields)),
         Action::Lead => raft(&RaftRequest::Append(fields)),
         Action::CreateModel => propose(ControlEntry::ModelCreated {
+            fork: None,
             model: model(),
             weights: Manifest::of(b""),
             files: Default::default(),

@@ -1,10 +1,12 @@
 //! Questions to any node about the mesh and its models: [`ModelsCall`] → [`ModelsReply`].
 
+use super::episodes::{EpisodesCall, EpisodesReply};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
+use crate::resume::{ModelSeed, ResumePoint};
 use crate::roster::{Roster, SignedDecision, Strangers};
-use crate::status::Blocker;
+use crate::status::{Blocker, JobStatus};
 use crate::step::StepSummary;
 use crate::time::Timestamp;
 use crate::volunteers::{CreditPage, Volunteers};
@@ -41,6 +43,12 @@ pub struct ModelAnnouncement {
     /// Which of these servers clients may ask, as a leader last said.
     #[serde(default)]
     pub volunteers: Option<Volunteers>,
+    /// Whether the group sends no heartbeats until it is needed. `leader` is then the last one that it had.
+    #[serde(default)]
+    pub quiet: bool,
+    /// The number of entries that the sender's log has had; 0 from release 0.5.0.
+    #[serde(default)]
+    pub log_len: u64,
 }
 
 impl ModelAnnouncement {
@@ -56,7 +64,7 @@ impl ModelAnnouncement {
 }
 
 /// A question to any node about the mesh and its models.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum ModelsCall {
     /// Which models do you know? For those that gossip has not brought to the caller.
     List,
@@ -89,6 +97,24 @@ pub enum ModelsCall {
         /// The last version whose step the caller has counted.
         after: PolicyVersion,
     },
+    /// A question about a model's episodes. Release 0.5.0 does not know this call.
+    Episodes {
+        /// The model whose episodes are meant.
+        model: ModelName,
+        /// The question.
+        call: EpisodesCall,
+    },
+    /// Which jobs has this model had? It may have been dropped. Release 0.5.0 knows none of the calls from here on.
+    Jobs(ModelName),
+    /// What is kept of the training that made a version?
+    ResumePoint {
+        /// The model that has the version.
+        model: ModelName,
+        /// The version from which training would go on.
+        version: PolicyVersion,
+    },
+    /// Create this model for me, since I am not a server.
+    Create(Box<ModelSeed>),
 }
 
 /// Answer to a [`ModelsCall`]: the clock, and what was asked for.
@@ -114,6 +140,16 @@ pub struct ModelsReply {
     pub decisions: Vec<SignedDecision>,
     /// To [`ModelsCall::Credit`], if the node has later steps.
     pub credit: Option<CreditPage>,
+    /// To [`ModelsCall::Episodes`].
+    pub episodes: EpisodesReply,
+    /// To [`ModelsCall::Jobs`].
+    pub jobs: Vec<JobStatus>,
+    /// To [`ModelsCall::ResumePoint`], if a job made the version.
+    pub resume_point: Option<Box<ResumePoint>>,
+    /// To [`ModelsCall::ResumePoint`]: whether the leader is still saving the optimizer's state.
+    pub is_saving: bool,
+    /// To [`ModelsCall::Create`]: why the model was not created.
+    pub refusal: Option<String>,
 }
 
 /// An address at which a node does not reach another.

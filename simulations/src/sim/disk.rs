@@ -117,7 +117,9 @@ impl SimDisk {
     fn record_step(&self, key: &[u8], value: &[u8]) {
         let (Some((model, _)), Ok(row)) = (split_numbered_key(key), StoredStep::from_row(value)) else { return };
         let StoredStep { step, logged } = row;
-        self.recorder.meter(|meter, _| meter.staleness.extend([(step.version.steps(), step.metrics.staleness_mean)]));
+        self.recorder.meter(|meter, _| {
+            meter.staleness.extend([((step.version.steps(), step.job), step.metrics.staleness_mean)])
+        });
         let holders = self.recorder.indices(&step.holders);
         let lacks_weights =
             holders.contains(&self.node) && !blobs::is_held(&self.inner, &step.weights).unwrap_or(false);

@@ -716,7 +716,14 @@ impl World {
                 // Untrusted servers have no log, and show their branch by the version alone.
                 let is_in_branch =
                     |s: &NodeIx| !self.nodes[s.0 as usize].is_invited() || o.lineage_of(*s, m) == lineage;
-                servers.iter().all(|s| is_in_branch(s) && o.served.get(&(*s, m.clone())).is_some_and(near))
+                let serves = |s: &NodeIx| o.served.get(&(*s, m.clone())).is_some_and(near);
+                // A server that works for another job follows the log, and not the weights.
+                let only_follows = |s: &NodeIx| {
+                    self.nodes[s.0 as usize].core().is_some_and(|core| core.works_for_other_job(m))
+                        && o.applied.get(&(*s, m.clone())).is_some_and(near)
+                        && servers.iter().any(serves)
+                };
+                servers.iter().all(|s| is_in_branch(s) && (serves(s) || only_follows(s)))
             });
             all_newest && (done || o.counts.steps > steps_at_heal + self.models.len() as u64)
         })

@@ -14,8 +14,8 @@ use starling_protocol::{Hash, ModelName, NodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-/// Most models that a node knows, with their rosters.
-pub(crate) const MODELS_MAX: usize = 1024;
+/// Most models that a node knows, with their rosters and groups. Their list takes 400 bytes each, and must fit a call.
+pub(crate) const MODELS_MAX: usize = 2048;
 /// Refused attempts that are remembered, each kind of each node once.
 const REFUSALS_MAX: usize = 64;
 

@@ -37,19 +37,20 @@ pub(super) struct Blocks {
 }
 
 impl Blocks {
-    /// Takes up to `want` episodes that `fit` and whose leases are `sure`, oldest first; those with unsure leases are
+    /// Takes each model's share of episodes that `fit` and whose leases are `sure`, oldest first; those with unsure leases are
     /// dropped, as another node may run them by now (I9).
     pub(super) fn take(
         &mut self,
-        want: usize,
+        shares: &BTreeMap<ModelName, usize>,
         fit: impl Fn(&Assignment) -> bool,
         sure: impl Fn(EpisodeId) -> bool,
     ) -> Vec<Assignment> {
-        if want > 0 {
+        if shares.values().any(|share| *share > 0) {
             self.wanted = Some(Instant::now());
         }
         let mut taken = Vec::new();
-        for waiting in self.waiting.values_mut() {
+        for (model, waiting) in &mut self.waiting {
+            let want = taken.len() + shares.get(model).copied().unwrap_or(0);
             for a in std::mem::take(waiting).into_iter().filter(|a| sure(a.episode)) {
                 if taken.len() < want && fit(&a) { taken.push(a) } else { waiting.push_back(a) }
             }
@@ -144,6 +145,11 @@ impl Blocks {
     /// The leader's reason why another claim for the model would bring no episode now.
     pub(super) fn held_back(&self, model: &ModelName) -> Option<&str> {
         self.held_back.get(model).filter(|(_, until)| Instant::now() < *until).map(|(why, _)| why.as_str())
+    }
+
+    /// Whether the last call to the model's leader failed, however long ago.
+    pub(super) fn has_failed(&self, model: &ModelName) -> bool {
+        self.silent.contains_key(model)
     }
 
     /// Whether the model's leader was silent a moment ago.

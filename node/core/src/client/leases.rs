@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::deployment::BundleId;
 use starling_protocol::volunteers::{ExcludedCalls, Exclusion};
-use starling_protocol::{EpisodeId, NodeId};
+use starling_protocol::{EpisodeId, ModelName, NodeId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};
@@ -142,6 +142,11 @@ impl Leases {
 
     pub(super) fn note_moved(&self, episode: EpisodeId) {
         self.held.lock().entry(episode).and_modify(|lease| lease.has_moved = true);
+    }
+
+    /// The number of leases of `model` that still last.
+    pub(super) fn count_of(&self, model: &ModelName) -> usize {
+        self.held.lock().values().filter(|l| l.assignment.model == *model && l.renewed.elapsed() < l.length()).count()
     }
 
     /// Whether `is` holds for any leased episode.

@@ -24,6 +24,7 @@ mod routing;
 mod scoring;
 mod server_stats;
 mod servers;
+mod slots;
 mod speed;
 mod volunteers;
 
@@ -64,6 +65,7 @@ use leases::Leases;
 use pending::{Pending, Requests};
 use scoring::Scorers;
 use server_stats::ServerStats;
+use slots::Round;
 use starling_protocol::node_status::SlowPeer;
 
 /// Time limits of a client, and the deployers that it trusts.
@@ -127,6 +129,8 @@ struct Inner {
     config: ClientConfig,
     leases: Leases,
     blocks: Mutex<Blocks>,
+    /// The models with a running job, in the order in which they last got a slot.
+    turns: Mutex<Vec<ModelName>>,
     agents: Mutex<Agents>,
     servers: Mutex<BTreeMap<ModelName, ServerStats>>,
     slow_servers: SlowPeers,
@@ -147,7 +151,7 @@ struct Inner {
 
 starling_send_sync::checked_send_sync!(
     Inner: core, config, leases, blocks, agents, servers, slow_servers, counts, held_back, waits, requests, scorers,
-    expansions, scoring_load, last_line, excluded_calls
+    expansions, scoring_load, last_line, turns, excluded_calls
 );
 
 impl Inner {
@@ -192,6 +196,7 @@ impl Client {
             config,
             leases: Leases::default(),
             blocks: Mutex::default(),
+            turns: Mutex::default(),
             agents: Mutex::default(),
             servers: Mutex::default(),
             slow_servers: SlowPeers::default(),
@@ -233,7 +238,7 @@ impl Client {
     pub async fn claim_one(&self, models: &[ModelName], job: Option<JobId>) -> Claimed {
         let mut models = models.to_vec();
         if let Some(job) = job {
-            let running = self.0.core.models().list().into_iter().filter(|a| a.running_job == Some(job));
+            let running = self.0.core.models().running().into_iter().filter(|a| a.running_job == Some(job));
             let running = running.map(|a| a.model).filter(|m| models.is_empty() || models.contains(m));
             models = running.collect();
             if models.is_empty() {
@@ -280,25 +285,20 @@ impl Client {
         out
     }
 
-    async fn claim_either(
-        &self,
-        models: &[ModelName],
-        job: Option<JobId>,
-        want: usize,
-        running: &[EpisodeId],
-        deployed: bool,
-    ) -> Claimed {
+    async fn claim_round(&self, Round { shares, running, job, deployed }: Round<'_>) -> Claimed {
         let inner = &self.0;
         let refusal = inner.core.refuses_work();
-        let want = if refusal.is_some() { 0 } else { want };
+        let renews = running.is_some();
+        let running = running.unwrap_or_default();
+        let wants_any = shares.values().any(|share| *share > 0);
         let is_of_job = |a: &Assignment| job.is_none_or(|job| a.job == job);
         let (taken, given_back) = {
             let mut blocks = inner.blocks.lock();
             // A job may have ended since its episodes were leased ahead.
-            let known = inner.core.models().list();
+            let known = inner.core.models().running();
             let runs = |a: &Assignment| known.iter().any(|m| m.model == a.model && m.running_job == Some(a.job));
-            let fit = |a: &Assignment| (models.is_empty() || models.contains(&a.model)) && is_of_job(a) && runs(a);
-            let taken = blocks.take(want, fit, |id| inner.leases.is_sure(id));
+            let fit = |a: &Assignment| is_of_job(a) && runs(a);
+            let taken = blocks.take(shares, fit, |id| inner.leases.is_sure(id));
             (taken, blocks.give_back(refusal.is_some(), |a| !runs(a)))
         };
         for (model, assignments) in given_back {
@@ -319,33 +319,24 @@ impl Client {
             by_model.entry(a.model.clone()).or_default().extend(a.signed_lease());
             *stocked.entry(a.model.clone()).or_default() += 1;
         }
-        for a in inner.core.models().list() {
-            if a.running_job.is_some() && (models.is_empty() || models.contains(&a.model)) {
-                by_model.entry(a.model).or_default();
-            }
+        for model in shares.keys() {
+            by_model.entry(model.clone()).or_default();
         }
         // Several tasks may claim here, and another one may have been told of a loss: the task that runs the episode
         // must hear of it too.
         let revoked = inner.leases.lost(running);
         let mut out = Claimed { renewed: true, assignments: taken, revoked, ..Claimed::default() };
-        if by_model.is_empty() && want > 0 {
-            out.wait = Some(self.why_no_model(models));
-            return out;
-        }
-        if let Some(why) = refusal {
-            out.wait = Some(why.into());
-        }
         for (model, running) in by_model {
             // For models that were not asked for, only leases held here are renewed.
-            let want = if models.is_empty() || models.contains(&model) { want } else { 0 };
+            let want = shares.get(&model).copied().unwrap_or(0);
             let refused = inner.agents.lock().refused(&model).filter(|_| deployed).map(ToString::to_string);
-            let left = if refused.is_some() { 0 } else { want.saturating_sub(out.assignments.len()) };
+            let left = if refused.is_some() { 0 } else { want.saturating_sub(out.count_of(&model)) };
             let left = u32::try_from(left).unwrap_or(u32::MAX);
-            if left == 0 && running.is_empty() && refused.is_none() {
+            if want == 0 && !renews || left == 0 && running.is_empty() && refused.is_none() {
                 continue;
             }
             // The block had enough episodes, and its leader did not answer a moment ago: no lease is renewed now.
-            let silent = want > 0 && left == 0 && inner.blocks.lock().is_silent(&model);
+            let silent = wants_any && shares.contains_key(&model) && left == 0 && inner.blocks.lock().is_silent(&model);
             if silent {
                 out.renewed &= running.is_empty();
                 continue;
@@ -367,7 +358,13 @@ impl Client {
             };
             let asked = self.clone().ask(model.clone(), claim, left, running);
             // Episodes from the block should begin now, not when a leader that is away has answered.
-            let answer = if out.assignments.is_empty() { asked.await } else { self.answer_soon(&model, asked).await };
+            // Nor should such a leader hold up the other jobs.
+            let holds_up_others = wants_any && shares.len() > 1 && inner.blocks.lock().has_failed(&model);
+            let answer = if out.assignments.is_empty() && !holds_up_others {
+                asked.await
+            } else {
+                self.answer_soon(&model, asked).await
+            };
             let (fitting, others): (Vec<_>, Vec<_>) = answer.assignments.into_iter().partition(is_of_job);
             out.assignments.extend(fitting);
             inner.blocks.lock().add(others);
@@ -378,9 +375,6 @@ impl Client {
             out.wait = refused.or(answer.wait).filter(|_| refusal.is_none()).or(out.wait);
         }
         out.revoked.extend(inner.blocks.lock().take_revoked());
-        if out.assignments.len() >= want {
-            out.wait = None;
-        }
         inner.blocks.lock().note_begun(out.assignments.len());
         out
     }

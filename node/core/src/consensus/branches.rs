@@ -30,6 +30,8 @@ impl Groups {
     /// Notes that a client or a command needs a leader of `model`.
     pub fn note_work(&self, model: &ModelName) {
         if let Some(group) = self.group(model) {
+            group.note_used();
+            self.wake_group(&group, None);
             *group.work_seen_at.lock() = Some(Instant::now());
         }
     }
@@ -38,6 +40,7 @@ impl Groups {
     /// branch if it is due and this node's to open.
     pub(super) async fn tend_branch(self: Arc<Self>, group: Arc<Group>) {
         loop {
+            group.until_awake().await;
             tokio::select! {
                 biased;
                 () = group.closed.cancelled() => return,
@@ -72,8 +75,9 @@ impl Groups {
         }
     }
 
+    /// How long the group has needed a leader and had none. The silence of a quiet group does not count.
     pub(super) fn leaderless(&self, group: &Group) -> Duration {
-        group.leaderless.lock().elapsed()
+        if group.is_quiet() { Duration::ZERO } else { group.leaderless.lock().elapsed() }
     }
 
     /// This node's branch, log and leader in the group, as it tells them in a survey.
@@ -99,8 +103,16 @@ impl Groups {
     pub async fn on_survey(&self, from: NodeId, model: &ModelName) -> Option<MemberState> {
         let group = self.group(model)?;
         // A leader that has lost its quorum goes on sending heartbeats. It would not ask if it could lead.
-        if group.metrics().current_leader == Some(from) {
+        if group.metrics().current_leader == Some(from) && !group.is_quiet() {
             *group.powerless.lock() = Some((from, Instant::now()));
+        }
+        let lacks_quorum = !self.has_live_quorum(&group);
+        if lacks_quorum {
+            // A new generation needs every survivor to stay awake for the whole waiting period.
+            group.note_used();
+        }
+        if lacks_quorum || group.has_member(from) {
+            self.wake_group(&group, Some(from));
         }
         Some(self.member_state(&group).await)
     }
@@ -156,6 +168,7 @@ impl Groups {
     pub async fn reopen_branch(self: &Arc<Self>, model: &ModelName) -> Result<Branch, ReopenError> {
         let group = self.group(model).ok_or_else(|| ReopenError::NoGroup(model.clone()))?;
         let refused = |reason: String| ReopenError::Refused { model: model.clone(), reason };
+        self.wake_and_await_leader(&group).await;
         if let Some(leader) = group.leadership.get().leader {
             return Err(refused(format!("its leader is {}", leader.short())));
         }
@@ -200,7 +213,7 @@ impl Groups {
         }
         let disk = Disk::new(Arc::new(self.store.clone()), model.clone());
         let changed = disk.run(change).await.map_err(|source| GroupError::Store { model: model.clone(), source });
-        match self.run(&model, group.leadership.clone(), group.state.clone()).await {
+        match self.run(&model, group.leadership.clone(), group.state.clone(), false).await {
             Ok(next) => self.pass_on_rivals(&group, &next),
             Err(error) => {
                 tracing::warn!(%model, %error, "the group does not start over yet");
@@ -219,7 +232,7 @@ impl Groups {
                 () = sleep(PROBE_EVERY) => {}
             }
             let _one_at_a_time = self.opening.lock().await;
-            match self.run(&ended.model, ended.leadership.clone(), ended.state.clone()).await {
+            match self.run(&ended.model, ended.leadership.clone(), ended.state.clone(), false).await {
                 Ok(_) => return,
                 Err(error) => tracing::warn!(model = %ended.model, %error, "the group does not start over yet"),
             }

@@ -88,7 +88,7 @@ impl GroupConfig {
         self.election_timeout_max * 3 / 4
     }
 
-    pub(super) fn raft(&self, model: &ModelName) -> openraft::Config {
+    pub(super) fn raft(&self, model: &ModelName, is_quiet: bool) -> openraft::Config {
         let ms = |d: Duration| u64::try_from(d.as_millis()).unwrap_or(u64::MAX);
         openraft::Config {
             cluster_name: model.to_string(),
@@ -100,7 +100,8 @@ impl GroupConfig {
             max_payload_entries: APPEND_ENTRIES_MAX,
             snapshot_policy: SnapshotPolicy::LogsSinceLast(self.snapshot_after_entries),
             max_in_snapshot_log_to_keep: ENTRIES_KEPT,
-            enable_elect: !self.witness,
+            enable_elect: !self.witness && !is_quiet,
+            enable_leader_restore: Some(!is_quiet),
             enable_pre_vote: Some(true),
             ..openraft::Config::default()
         }

@@ -26,7 +26,7 @@ pub enum GroupError {
     #[error("read the log of {model}")]
     Store { model: ModelName, source: io::Error },
     /// There are as many groups on this node as there may be.
-    #[error("group of {model}: this node is in {max} groups already")]
+    #[error("group of {model}: this node is in {max} groups already, which is the limit")]
     TooMany { model: ModelName, max: usize },
     /// The group's run changed while its branch was to be changed. Retryable.
     #[error("group of {model}: it was started over meanwhile")]
@@ -52,7 +52,7 @@ pub enum JoinError {
     #[error("this node leaves its branch of {model} only after both were compared and its own versions are set aside")]
     NotCompared { model: ModelName },
     /// The inviter called this node into as many groups as it may.
-    #[error("{from} called this node into {max} groups already")]
+    #[error("{from} called this node into {max} groups already, which is the limit for one server")]
     TooMany { from: NodeId, max: usize },
     /// The group does not open.
     #[error(transparent)]

@@ -5,6 +5,7 @@
 //! its inviter and to the voters that the mesh announces.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use starling_protocol::record::Role;
 use starling_protocol::wire::ModelAnnouncement;
@@ -15,20 +16,22 @@ use tokio::time::Instant;
 use super::errors::JoinError;
 use super::group::Group;
 use super::groups::Groups;
+use crate::access::authorization::MODELS_MAX;
 
-/// Groups that one node may call this one into: four such nodes fill all that there may be.
-const GROUPS_PER_INVITER_MAX: usize = 64;
-/// Models whose announced voters are kept: 1,024 × 5 voters of 32 bytes, with names less than 300 KiB.
-const ANNOUNCED_MAX: usize = 1024;
+/// Groups that one node may call this one into: a single node cannot fill all that there may be.
+pub(crate) const GROUPS_PER_INVITER_MAX: usize = MODELS_MAX / 2;
 
 impl Groups {
-    /// Notes the voters of a model, as the mesh announces them.
+    /// Notes the voters of a model and the length of its log, as the mesh announces them.
     pub fn on_announcement(&self, a: &ModelAnnouncement) {
-        if a.voters.is_empty() {
+        if let Some(group) = self.group(&a.model).filter(|group| a.quiet && group.lineage.branch == a.branch) {
+            group.announced_log_len.store(a.log_len, Ordering::Relaxed);
+        }
+        if a.voters.is_empty() || a.dropped {
             return;
         }
         let mut announced = self.announced.lock();
-        if announced.len() >= ANNOUNCED_MAX && !announced.contains_key(&a.model) {
+        if announced.len() >= MODELS_MAX && !announced.contains_key(&a.model) {
             return;
         }
         if announced.get(&a.model).is_some_and(|(branch, _)| *branch > a.branch) {
@@ -80,6 +83,11 @@ impl Groups {
         let group = self.open(model, Some(from), lineage).await?;
         *group.inviter.lock() = Some(from);
         Ok(())
+    }
+
+    /// Whether this node has created as many groups as others would join at its request.
+    pub(crate) fn has_created_too_many(&self) -> bool {
+        self.groups.lock().values().filter(|group| group.inviter.lock().is_none()).count() >= GROUPS_PER_INVITER_MAX
     }
 
     /// Whether this node has yet to hear the roster of `model`. A newcomer hears the rosters one after the other, and

@@ -2,7 +2,7 @@
 
 use parking_lot::Mutex;
 use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
+use std::sync::atomic::{AtomicBool, AtomicU64};
 
 use openraft::RaftMetrics;
 use starling_protocol::control::ModelState;
@@ -15,6 +15,7 @@ use super::awake::AwakeStopwatch;
 use super::disk::Disk;
 use super::meeting::Meeting;
 use super::network::Incoming;
+use super::quiet::QuietTimes;
 use super::resign::Resigned;
 use super::state_machine::StateMachine;
 use super::succession::Reigns;
@@ -56,6 +57,11 @@ pub(super) struct Group {
     pub(super) reigns: Mutex<Reigns>,
     /// How long each node has been alive or gone, while this node leads.
     pub(super) sightings: Mutex<Sightings>,
+    /// Whether the group's timers are stopped, see `quiet.rs`. It changes only under the lock of `quiet_times`.
+    pub(super) quiet: Sender<bool>,
+    pub(super) quiet_times: Mutex<QuietTimes>,
+    /// The length of the log with which the group last went quiet, as the mesh announces it.
+    pub(super) announced_log_len: AtomicU64,
     /// Ends the tasks that watch over this run of the group.
     pub(super) closed: CancellationToken,
     pub(super) model: ModelName,
@@ -86,7 +92,7 @@ impl Group {
                 (Some(_), None) => tracing::info!(model = %self.model, leader = ?view.leader, "the group goes on"),
                 (Some(_), Some(_)) | (None, None) => {}
             }
-            if view.is_self != old.is_self {
+            if view.is_self != old.is_self && !view.is_quiet {
                 tracing::info!(model = %self.model, term = view.term.0, leads = view.is_self, "leadership of this node");
             }
             *old = view;

@@ -17,6 +17,7 @@ use starling_transport::{InboundError, SharedTransport};
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
+use super::autopilot::Sightings;
 use super::awake::AwakeStopwatch;
 use super::config::GroupConfig;
 use super::disk::Disk;
@@ -25,11 +26,12 @@ use super::group::{Group, Raft};
 use super::log_store::LogStore;
 use super::messages::RaftFrame;
 use super::network::{Incoming, Network};
+use super::quiet::{FEW_GROUPS, QuietTimes, needs_no_leader};
 use super::state_machine::StateMachine;
 use super::supervise::WITNESS;
 use super::type_config::Seat;
 use super::view::LeaderView;
-use crate::access::authorization::Authorization;
+use crate::access::authorization::{Authorization, MODELS_MAX};
 use crate::access::invited::Invited;
 use crate::blobs::Blobs;
 use crate::disk_health::WatchedStore;
@@ -37,9 +39,6 @@ use crate::membership::Membership;
 use crate::published::Published;
 use crate::runtime::{NodeScope, blocking};
 use crate::watch::{Receiver, Sender, channel};
-
-/// Most groups on one node: any node may ask to join one, and an idle group costs some heartbeats a second.
-const GROUPS_MAX: usize = 256;
 
 /// The store's id; drawn from `seed` if it is new. A store whose id cannot be read counts as a new one for this run:
 /// this node's seats belong to another store then, which costs the seats and breaks no promise.
@@ -72,6 +71,8 @@ pub struct Groups {
     pub(super) announced: Mutex<BTreeMap<ModelName, (Branch, Vec<NodeId>)>>,
     /// The fitness of this node's device for training each model.
     pub(super) fitness: Mutex<BTreeMap<ModelName, Fitness>>,
+    /// How long each node has been alive or gone, for the groups that are quiet and do not watch that themselves.
+    pub(super) sightings: Mutex<Sightings>,
     pub(super) draining: AtomicBool,
     pub(super) paused: AtomicBool,
     /// Start of this node, from which times without a date are counted.
@@ -82,7 +83,7 @@ pub struct Groups {
 
 starling_send_sync::checked_send_sync!(
     Groups: node, store_id, transport, store, membership, authorization, invited, published, config, scope, groups,
-    announced, fitness, draining, paused, blobs, started, opening, shutdown
+    announced, fitness, sightings, draining, paused, blobs, started, opening, shutdown
 );
 
 impl std::fmt::Debug for Groups {
@@ -120,6 +121,7 @@ impl Groups {
             groups: Mutex::new(BTreeMap::new()),
             announced: Mutex::new(BTreeMap::new()),
             fitness: Mutex::default(),
+            sightings: Mutex::default(),
             draining: AtomicBool::new(false),
             paused: AtomicBool::new(false),
             started: Instant::now(),
@@ -127,6 +129,7 @@ impl Groups {
             shutdown,
         });
         drop(groups.scope.spawn(groups.clone().probe_disk()));
+        drop(groups.scope.spawn(groups.clone().tend_quiet_groups()));
         groups
     }
 
@@ -141,7 +144,7 @@ impl Groups {
             .unwrap_or_else(|_stopped| Ok(Vec::new()));
         let models = models.map_err(GroupError::List)?;
         for model in &models {
-            self.open(model, None, &Lineage::default()).await?;
+            self.open_as(model, None, &Lineage::default(), models.len() > FEW_GROUPS).await?;
         }
         Ok(models)
     }
@@ -153,12 +156,23 @@ impl Groups {
         inviter: Option<NodeId>,
         lineage: &Lineage,
     ) -> Result<Arc<Group>, GroupError> {
+        self.open_as(model, inviter, lineage, false).await
+    }
+
+    /// With `may_be_quiet`, a group that has nothing to do starts quiet. Members that are awake will wake it.
+    async fn open_as(
+        self: &Arc<Self>,
+        model: &ModelName,
+        inviter: Option<NodeId>,
+        lineage: &Lineage,
+        may_be_quiet: bool,
+    ) -> Result<Arc<Group>, GroupError> {
         let _one_at_a_time = self.opening.lock().await;
         if let Some(group) = self.group(model) {
             return Ok(group);
         }
-        if self.groups.lock().len() >= GROUPS_MAX {
-            return Err(GroupError::TooMany { model: model.clone(), max: GROUPS_MAX });
+        if self.groups.lock().len() >= MODELS_MAX {
+            return Err(GroupError::TooMany { model: model.clone(), max: MODELS_MAX });
         }
         let disk = Disk::new(Arc::new(self.store.clone()), model.clone());
         let store_failed = |source| GroupError::Store { model: model.clone(), source };
@@ -166,7 +180,7 @@ impl Groups {
         disk.run(move |d| d.seat(inviter, &lineage)).await.map_err(store_failed)?;
         let (leadership, _) = channel(LeaderView::default());
         let (state, _) = channel(Arc::default());
-        self.run(model, leadership, state).await
+        self.run(model, leadership, state, may_be_quiet).await
     }
 
     /// Starts the group over after its run ended with an error; readers keep their feeds.
@@ -179,7 +193,7 @@ impl Groups {
                 return Ok(()); // it changed its branch meanwhile, and runs
             }
             ended.disk.retire().await;
-            self.run(&ended.model, ended.leadership.clone(), ended.state.clone()).await?;
+            self.run(&ended.model, ended.leadership.clone(), ended.state.clone(), false).await?;
             ended.closed.cancel();
             Ok(())
         })
@@ -191,9 +205,10 @@ impl Groups {
         model: &'a ModelName,
         leadership: Sender<LeaderView>,
         state: Sender<Arc<ModelState>>,
+        may_be_quiet: bool,
     ) -> BoxFuture<'a, Result<Arc<Group>, GroupError>> {
         Box::pin(async move {
-            let group = self.scope.run(Box::pin(self.start_group(model, leadership, state))).await?;
+            let group = self.scope.run(Box::pin(self.start_group(model, leadership, state, may_be_quiet))).await?;
             self.groups.lock().insert(model.clone(), group.clone());
             drop(self.scope.spawn(self.clone().watch_over(group.clone())));
             drop(self.scope.spawn(self.clone().pilot(group.clone())));
@@ -208,15 +223,19 @@ impl Groups {
         model: &ModelName,
         leadership: Sender<LeaderView>,
         state: Sender<Arc<ModelState>>,
+        may_be_quiet: bool,
     ) -> Result<Arc<Group>, GroupError> {
         let refused = |e: &dyn std::fmt::Display| GroupError::Raft { model: model.clone(), reason: e.to_string() };
-        let config = Arc::new(self.config.raft(model).validate().map_err(|e| refused(&e))?);
         let disk = Disk::new(Arc::new(self.store.clone()), model.clone());
         let store_failed = |source| GroupError::Store { model: model.clone(), source };
         let (lineage, inviter) = disk.run(|d| Ok((d.lineage()?, d.inviter()?))).await.map_err(store_failed)?;
         let machine = StateMachine::open(disk.clone(), state.clone(), self.membership.clone());
         let machine = machine.await.map_err(store_failed)?;
         let incomplete = machine.incomplete();
+        let is_quiet = may_be_quiet && needs_no_leader(&state.get());
+        let config = Arc::new(self.config.raft(model, is_quiet).validate().map_err(|e| refused(&e))?);
+        let (quiet, _) = channel(is_quiet);
+        let closed = self.shutdown.child_token();
         let network = Network {
             transport: self.transport.clone(),
             model: model.clone(),
@@ -224,11 +243,15 @@ impl Groups {
             store: self.store_id,
             invited: self.invited.clone(),
             outages: Default::default(),
+            quiet: quiet.receiver(),
+            closed: closed.clone(),
         };
         let raft = Raft::new(self.node, config, network, LogStore::new(disk.clone()), machine)
             .await
             .map_err(|e| refused(&e))?;
-        tracing::info!(%model, version = %state.get().version, line = %lineage.branch, "group opened");
+        if !is_quiet {
+            tracing::info!(%model, version = %state.get().version, line = %lineage.branch, "group opened");
+        }
         Ok(Arc::new(Group {
             raft,
             disk,
@@ -247,7 +270,10 @@ impl Groups {
             stands: AtomicBool::new(!self.config.witness),
             reigns: Mutex::default(),
             sightings: Mutex::default(),
-            closed: self.shutdown.child_token(),
+            quiet,
+            quiet_times: Mutex::new(QuietTimes { used_at: (!is_quiet).then(Instant::now), ..QuietTimes::default() }),
+            announced_log_len: 0.into(),
+            closed,
             model: model.clone(),
             leadership,
             state,

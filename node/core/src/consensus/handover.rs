@@ -7,18 +7,33 @@ use std::sync::atomic::Ordering;
 
 use starling_protocol::control::ModelState;
 use starling_protocol::record::{Fitness, Intake, NodeRecord, Role};
-use starling_protocol::{ModelName, NodeId};
+use starling_protocol::{ModelName, NodeId, Timestamp};
 use tokio::time::{sleep, timeout};
 
 use super::group::Group;
 use super::groups::Groups;
-use super::succession::{Heir, Occasion, clearly_better, heir};
+use super::succession::{Heir, Occasion, OtherJobs, clearly_better, heir};
 
 /// The fitness of a node's device for a model, as its record says.
 fn fitness_of(record: &NodeRecord, model: &ModelName) -> Fitness {
     let is_unfit = record.unserved.iter().any(|unserved| unserved.model == *model && !unserved.restarts);
     let unhosted = if is_unfit { Fitness::TooSmall } else { Fitness::Unknown };
     record.models.iter().find(|h| h.model == *model).map_or(unhosted, |h| h.fitness)
+}
+
+/// A running job that trains, with its leader. Older jobs sort first.
+#[derive(PartialEq, PartialOrd)]
+struct LedJob {
+    submitted: Timestamp,
+    model: ModelName,
+    leader: NodeId,
+}
+
+impl LedJob {
+    fn of(group: &Group) -> Option<Self> {
+        let submitted = group.state.get().running_job().filter(|job| job.spec.steps > 0)?.at;
+        Some(Self { submitted, model: group.model.clone(), leader: group.leadership.get().leader? })
+    }
 }
 
 impl Groups {
@@ -62,7 +77,7 @@ impl Groups {
     }
 
     /// The fitness of `node`'s device for training `model`, as far as this node knows.
-    pub(super) fn fitness_at(&self, node: NodeId, model: &ModelName) -> Fitness {
+    pub(crate) fn fitness_at(&self, node: NodeId, model: &ModelName) -> Fitness {
         if node == self.node {
             return self.fitness(model);
         }
@@ -125,7 +140,7 @@ impl Groups {
     }
 
     /// Voters that could be asked to lead now: their logs are complete, but for `lag` entries.
-    fn heirs(&self, group: &Group, lag: u64) -> Vec<Heir> {
+    fn heirs(&self, group: &Group, lag: u64, jobs: &[LedJob]) -> Vec<Heir> {
         let m = group.metrics();
         let now = self.started.elapsed();
         let steady = group.sightings.lock().steady(now, self.config.transfer_after);
@@ -142,6 +157,7 @@ impl Groups {
             speed: self.fitness_at(node, &group.model).tokens_per_s(),
             steady: steady.contains(&node) && !full(node),
             barred: reigns.is_barred(now, node),
+            jobs: jobs.iter().map(|job| u32::from(job.leader == node)).sum(),
         };
         complete.map(heir).collect()
     }
@@ -180,10 +196,19 @@ impl Groups {
     fn successor_within(&self, lag: u64, model: &ModelName, occasion: Occasion<'_>) -> Option<NodeId> {
         let group = self.group(model)?;
         let leaves = self.gives_up_lead(&group);
-        if !group.leadership.get().is_self || !leaves && matches!(occasion, Occasion::Idle) {
+        // Before its first step a job has no state to move, and it may be waiting for the memory of another job.
+        let is_starting = group.state.get().running_job().is_some_and(|job| job.steps == 0);
+        if !group.leadership.get().is_self || !leaves && !is_starting && matches!(occasion, Occasion::Idle) {
             return None;
         }
-        heir(self.node, self.fitness(model).tokens_per_s(), leaves, occasion, &self.heirs(&group, lag))
+        let own = LedJob::of(&group);
+        let jobs: Vec<LedJob> = self.groups.lock().values().filter_map(|group| LedJob::of(group)).collect();
+        let mut others = OtherJobs::default();
+        for job in jobs.iter().filter(|job| job.leader == self.node && job.model != *model) {
+            others.all += 1;
+            others.older += u32::from(Some(job) < own.as_ref());
+        }
+        heir(self.node, self.fitness(model).tokens_per_s(), others, leaves, occasion, &self.heirs(&group, lag, &jobs))
     }
 
     /// At a boundary between two steps of `model`: gives leadership to a [successor](Self::successor), and waits until

@@ -54,6 +54,10 @@ impl Meeting {
         self.rivals.entry(node).or_default();
     }
 
+    pub(super) fn has_rivals(&self) -> bool {
+        !self.rivals.is_empty()
+    }
+
     /// Whether `node` is in another branch that it cannot leave yet.
     pub(super) fn is_unsettled(&self, node: NodeId) -> bool {
         self.rivals.get(&node) == Some(&false)
@@ -85,6 +89,7 @@ impl Groups {
         // I13: an untrusted node's claims are not even read.
         if node != self.node && self.is_authorized(&group, node) {
             group.meeting.lock().add_rival(node);
+            self.wake_group(&group, None);
         }
     }
 
@@ -111,6 +116,7 @@ impl Groups {
     pub(super) async fn tend_meetings(self: Arc<Self>, group: Arc<Group>) {
         let rounds = async {
             loop {
+                group.until_awake().await;
                 sleep(ROUND_EVERY).await;
                 let wait = Box::pin(self.meet(&group)).await.err().map(|error| error.to_string());
                 let before = std::mem::replace(&mut group.meeting.lock().wait, wait.clone());

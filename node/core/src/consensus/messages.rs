@@ -35,6 +35,14 @@ pub(super) enum RaftRequest {
     PreVote(Ballot),
     Transfer(Transfer),
     Snapshot(SnapshotPart),
+    Quiet(QuietNotice),
+}
+
+/// A leader's notice that it sends no more heartbeats. Release 0.5.0 does not know it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(super) struct QuietNotice {
+    pub(super) vote: Vote,
+    pub(super) last_log_id: Option<LogId>,
 }
 
 /// Entries for a follower, or a heartbeat if there are none.
@@ -116,7 +124,7 @@ impl RaftFrame {
     pub(crate) fn action(&self) -> Action {
         match self.request {
             RaftRequest::Vote(_) | RaftRequest::PreVote(_) => Action::Stand,
-            RaftRequest::Append(_) | RaftRequest::Snapshot(_) => Action::Lead,
+            RaftRequest::Append(_) | RaftRequest::Snapshot(_) | RaftRequest::Quiet(_) => Action::Lead,
             RaftRequest::Transfer(_) => Action::HandOver,
         }
     }
@@ -137,7 +145,7 @@ impl RaftReply {
 impl RaftRequest {
     pub(super) fn kind(&self) -> RPCTypes {
         match self {
-            Self::Append(_) => RPCTypes::AppendEntries,
+            Self::Append(_) | Self::Quiet(_) => RPCTypes::AppendEntries,
             Self::Vote(_) | Self::PreVote(_) => RPCTypes::Vote,
             Self::Transfer(_) => RPCTypes::TransferLeader,
             Self::Snapshot(_) => RPCTypes::InstallSnapshot,
@@ -153,7 +161,14 @@ impl RaftRequest {
             Self::Vote(r) | Self::PreVote(r) => &r.vote,
             Self::Transfer(r) => &r.vote,
             Self::Snapshot(p) => &p.vote,
+            Self::Quiet(notice) => &notice.vote,
         }
+    }
+}
+
+impl Append {
+    pub(super) fn is_heartbeat(&self) -> bool {
+        self.entries.is_empty()
     }
 }
 

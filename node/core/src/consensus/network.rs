@@ -25,6 +25,7 @@ use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use starling_protocol::{Branch, ModelName, NodeId, StoreId};
 use starling_transport::{CallError, InboundError, SharedTransport};
 use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
 
 use super::disk::VALUE_LEN_BYTES_MAX;
 use super::group::Group;
@@ -32,6 +33,7 @@ use super::messages::{AppendReply, RaftFrame, RaftReply, RaftRequest, SnapshotPa
 use super::outages::{Change, Outages};
 use super::type_config::{Seat, Snapshot, SnapshotMeta, TypeConfig, Vote};
 use crate::access::invited::Invited;
+use crate::watch::Receiver;
 
 /// Time of a frame's byte at 1 Mbit/s, which a home has that shares a relay with three others.
 const BYTE_TIME: Duration = Duration::from_micros(8);
@@ -50,14 +52,28 @@ pub(super) struct Network {
     pub(super) store: StoreId,
     pub(super) invited: Invited,
     pub(super) outages: Outages,
+    pub(super) quiet: Receiver<bool>,
+    pub(super) closed: CancellationToken,
 }
 
 impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, seat: &Seat) -> Connection {
-        let Self { transport, model, branch, store, invited, outages } = self.clone();
-        Connection { transport, model, branch, from: store, target, to: seat.store, stretch: 1, invited, outages }
+        let Self { transport, model, branch, store, invited, outages, quiet, closed } = self.clone();
+        Connection {
+            transport,
+            model,
+            branch,
+            from: store,
+            target,
+            to: seat.store,
+            stretch: 1,
+            invited,
+            outages,
+            quiet,
+            closed,
+        }
     }
 }
 
@@ -73,6 +89,8 @@ pub(super) struct Connection {
     stretch: u32,
     invited: Invited,
     outages: Outages,
+    quiet: Receiver<bool>,
+    closed: CancellationToken,
 }
 
 type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
@@ -80,6 +98,8 @@ type RpcResult<T> = Result<T, RPCError<TypeConfig>>;
 impl Connection {
     /// Waits for the answer for `wait`, and as long as the request takes on a thin line.
     async fn call(&self, request: RaftRequest, wait: Duration) -> RpcResult<RaftReply> {
+        // Even without heartbeats, openraft offers an absent member its missing entries five times a second.
+        self.closed.run_until_cancelled(self.quiet.clone().wait_for(|is_quiet| !is_quiet)).await;
         let (kind, vote) = (request.kind(), *request.vote());
         let frame = RaftFrame { model: self.model.clone(), branch: self.branch, from: self.from, to: self.to, request };
         let body = Bytes::from(encode(&frame));
@@ -254,7 +274,9 @@ impl Group {
             return Err(InboundError::Malformed(format!("a Raft message of {} sent by {from}", request.sender())));
         }
         let stopped = |e: &dyn std::fmt::Display| InboundError::Unavailable(format!("the group is not running: {e}"));
+        self.note_request(&request);
         let reply = match request {
+            RaftRequest::Quiet(_) => return Ok(Bytes::new()),
             RaftRequest::Append(rpc) => {
                 let reply = self.raft.append_entries(rpc.into()).await.map_err(|e| stopped(&e))?.into();
                 if !matches!(reply, AppendReply::HigherVote(_)) {

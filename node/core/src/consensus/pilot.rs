@@ -14,19 +14,30 @@ use super::autopilot::{Change, LAG_ENTRIES_MAX, Sightings, Situation, plan};
 use super::errors::ChangeError;
 use super::group::Group;
 use super::groups::Groups;
+use super::quiet::is_within;
 
 impl Groups {
     /// While this node leads: keeps the group's membership what it should be, one change at a time.
     pub(super) async fn pilot(self: Arc<Self>, group: Arc<Group>) {
         let mut pause = self.config.autopilot_every;
         loop {
+            if group.is_quiet() {
+                group.until_awake().await;
+                *group.sightings.lock() = self.sightings.lock().clone();
+            }
             tokio::select! {
                 biased;
                 () = group.closed.cancelled() => return,
                 () = sleep(std::mem::replace(&mut pause, self.config.autopilot_every)) => {}
             }
+            if group.is_quiet() || self.quiet_if_due(&group) {
+                continue;
+            }
             if !group.leadership.get().is_self {
-                *group.sightings.lock() = Sightings::default();
+                // A group that woke to replace a member has waited for it already.
+                if !is_within(group.quiet_times.lock().woke_at, 2 * self.config.patience()) {
+                    *group.sightings.lock() = Sightings::default();
+                }
                 continue;
             }
             self.tend_roster(&group).await;
@@ -102,7 +113,7 @@ impl Groups {
     }
 
     /// The group as this node sees it, led by `leader`; every live node counts as steady, and no learner as lagging.
-    fn picture(&self, group: &Group, leader: NodeId) -> Situation {
+    pub(super) fn picture(&self, group: &Group, leader: NodeId) -> Situation {
         let m = group.metrics();
         let membership = m.membership_config.membership();
         let voters: BTreeSet<_> = membership.voter_ids().collect();

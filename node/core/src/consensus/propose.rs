@@ -31,6 +31,7 @@ impl Groups {
     /// [`ProposeError`]
     pub async fn propose(&self, model: &ModelName, entry: ControlEntry) -> Result<Applied, ProposeError> {
         let group = self.group(model).ok_or_else(|| ProposeError::NoGroup(model.clone()))?;
+        self.wake_and_await_leader(&group).await;
         self.write(&group, Verbatim::new(entry)).await
     }
 
@@ -50,8 +51,10 @@ impl Groups {
             }
             if !group.leadership.get().is_self {
                 self.authorization.note(model, &group.state.get());
-                if let Err(why) = self.authorization.heed(model, decision) {
-                    return LeaderReply::Refused(why.to_string());
+                match self.authorization.heed(model, decision) {
+                    Ok(true) => self.wake_group(&group, None),
+                    Ok(false) => {}
+                    Err(why) => return LeaderReply::Refused(why.to_string()),
                 }
             }
         }
@@ -147,6 +150,7 @@ impl Groups {
         entry: ControlEntry,
     ) -> Result<Applied, ProposeError> {
         let group = self.group(model).ok_or_else(|| ProposeError::NoGroup(model.clone()))?;
+        self.wake_and_await_leader(&group).await;
         if matches!(entry, ControlEntry::StepCommitted(_)) {
             group.closed.run_until_cancelled(group.unpaused()).await.ok_or(ProposeError::NotLeader(None))?;
         }

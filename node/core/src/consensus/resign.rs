@@ -15,6 +15,7 @@ use tokio::time::{Instant, sleep};
 use super::errors::MemberError;
 use super::group::Group;
 use super::groups::Groups;
+use super::quiet::FEW_GROUPS;
 
 /// How long a server that gave up its vote does not get it back. By then it has told its peers that it is gone.
 const RESIGNED_FOR: Duration = Duration::from_secs(30);
@@ -42,6 +43,17 @@ impl Groups {
 
     /// Gives up this node's vote for `model` if the only other voter leads. The caller bounds the time.
     pub(crate) async fn resign(&self, model: &ModelName) {
+        if let Some(group) = self.group(model).filter(|group| group.is_quiet()) {
+            // Waking hundreds of groups would take longer than a stop may.
+            if other_voter(&group, self.node).is_none() || !self.has_live_quorum(&group) || !self.has_recent_job(&group)
+            {
+                return;
+            }
+            self.wake_and_await_leader(&group).await;
+            while self.can_hand_over(model) {
+                sleep(RETRY_PAUSE).await;
+            }
+        }
         let mut last_led = Instant::now();
         while let Some(group) = self.group(model)
             && let Some(other) = other_voter(&group, self.node).filter(|other| self.membership.is_live(*other))
@@ -61,6 +73,13 @@ impl Groups {
             }
             sleep(RETRY_PAUSE).await;
         }
+    }
+
+    /// Whether the group is among the few whose jobs were submitted last.
+    fn has_recent_job(&self, group: &Group) -> bool {
+        let recency = |group: &Group| (group.state.get().jobs.last().map(|job| job.at), group.model.clone());
+        let own = recency(group);
+        self.groups.lock().values().filter(|other| recency(other) > own).nth(FEW_GROUPS - 1).is_none()
     }
 
     /// Answers [`Ask::Resign`]. [`LeaderReply::NotLeader`] means that the caller should ask again.

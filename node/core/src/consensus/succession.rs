@@ -1,5 +1,5 @@
-//! The choice of the next leader: a node whose steps would be clearly shorter, or any fit one when the leader leaves or
-//! cannot commit.
+//! The choice of the next leader: a node whose steps would be clearly shorter or that leads fewer jobs, or any fit one
+//! when the leader leaves or cannot commit.
 //!
 //! Sans-IO: [`Reigns`] remembers who led and how long that lasted, [`heir`] decides. Every member keeps its own
 //! [`Reigns`], so that a new leader knows which nodes not to ask.
@@ -34,7 +34,7 @@ const COSTS_KEPT_STEPS: u64 = 1000;
 /// Why a leader looks for a successor.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Occasion<'a> {
-    /// No step is running. Only a leader that leaves or pauses hands over.
+    /// No step is running. Only a leader that leaves, pauses or has other jobs hands over.
     Idle,
     /// It has just committed a step, so that every reign has at least one.
     Committed(&'a StepCosts),
@@ -68,6 +68,12 @@ impl StepCosts {
     pub(crate) fn publishing(&self, leader: NodeId) -> Option<Duration> {
         let steps = self.0.get(&leader).filter(|steps| STEPS_JUDGED.contains(&steps.len()))?;
         steps.iter().map(|step| step.publishing).min()
+    }
+
+    /// Whether `node` is known to take longer than `leader` to publish a step.
+    fn publishes_slower(&self, node: NodeId, leader: NodeId) -> bool {
+        let seconds = |node| self.publishing(node).unwrap_or_default().as_secs_f64();
+        seconds(node) >= seconds(leader) + PUBLISHING_NOISE_S
     }
 
     /// Whether whole steps would be clearly shorter under `heir` than under `leader`, whose device has the speed `own`.
@@ -136,10 +142,25 @@ pub(super) struct Heir {
     pub(super) steady: bool,
     /// See [`Reigns::is_barred`].
     pub(super) barred: bool,
+    /// The running jobs that it leads.
+    pub(super) jobs: u32,
+}
+
+/// The other running jobs of a leader.
+#[derive(Clone, Copy, Debug, Default)]
+pub(super) struct OtherJobs {
+    pub(super) all: u32,
+    /// Those that were submitted earlier. Only they make a job move, or all jobs would leave a busy leader at once.
+    pub(super) older: u32,
+}
+
+/// The part of a device's speed that a job gets beside `others`.
+fn share_of(speed: Option<u32>, others: u32) -> Option<u32> {
+    speed.map(|speed| speed / (others + 1))
 }
 
 /// Whether a device of `speed` is so much faster than one of `leader` that leadership should move to it.
-pub(super) fn clearly_better(speed: Option<u32>, leader: Option<u32>) -> bool {
+pub(crate) fn clearly_better(speed: Option<u32>, leader: Option<u32>) -> bool {
     speed.zip(leader).is_some_and(|(speed, leader)| f64::from(speed) >= CLEARLY_BETTER * f64::from(leader))
 }
 
@@ -150,17 +171,26 @@ pub(super) fn clearly_better(speed: Option<u32>, leader: Option<u32>) -> bool {
 pub(super) fn heir(
     leader: NodeId,
     own: Option<u32>,
+    others: OtherJobs,
     leaves: bool,
     occasion: Occasion<'_>,
     heirs: &[Heir],
 ) -> Option<NodeId> {
+    let own_share = share_of(own, others.all);
+    let spreads_jobs = |h: &Heir| {
+        let is_fast_enough = !clearly_better(own, h.speed) || share_of(h.speed, h.jobs) >= own_share;
+        h.jobs < others.older && h.speed.is_some() && own.is_some() && is_fast_enough
+    };
+    let has_time = |h: &Heir| h.jobs <= others.all || clearly_better(share_of(h.speed, h.jobs), own_share);
     let is_better = |h: &Heir| match occasion {
-        Occasion::Idle => false,
-        Occasion::Committed(costs) => costs.favour(h, leader, own),
+        Occasion::Idle => spreads_jobs(h),
+        Occasion::Committed(costs) => {
+            has_time(h) && costs.favour(h, leader, own) || spreads_jobs(h) && !costs.publishes_slower(h.node, leader)
+        }
         Occasion::Stuck => true,
     };
     let wanted = |h: &&Heir| leaves || h.steady && !h.barred && is_better(h);
-    let worth = |h: &&Heir| (h.steady, !h.barred, h.speed, std::cmp::Reverse(h.node));
+    let worth = |h: &&Heir| (h.steady, !h.barred, share_of(h.speed, h.jobs), std::cmp::Reverse(h.node));
     heirs.iter().filter(wanted).max_by_key(worth).map(|h| h.node)
 }
 
@@ -172,13 +202,13 @@ mod tests {
         NodeId([i; 32])
     }
     fn of(i: u8, speed: u32) -> Heir {
-        Heir { node: n(i), speed: Some(speed), steady: true, barred: false }
+        Heir { node: n(i), speed: Some(speed), steady: true, barred: false, jobs: 0 }
     }
     fn seconds(s: u64) -> Duration {
         Duration::from_secs(s)
     }
     fn heir(own: Option<u32>, leaves: bool, heirs: &[Heir]) -> Option<NodeId> {
-        super::heir(n(1), own, leaves, Occasion::Committed(&StepCosts::default()), heirs)
+        super::heir(n(1), own, OtherJobs::default(), leaves, Occasion::Committed(&StepCosts::default()), heirs)
     }
 
     #[test]
@@ -202,6 +232,21 @@ mod tests {
         assert_eq!(heir(Some(100), false, &[of(2, 149)]), None, "not clearly better");
         assert_eq!(heir(Some(100), false, &[of(2, 150)]), Some(n(2)));
         assert_eq!(heir(Some(100), false, &[of(2, 300), of(3, 400), of(4, 400)]), Some(n(3)), "ties to the lowest id");
+    }
+
+    #[test]
+    fn a_job_moves_to_the_server_that_leads_the_fewest() {
+        let costs = StepCosts::default();
+        let next = |all, older, heirs: &[Heir]| {
+            super::heir(n(1), Some(100), OtherJobs { all, older }, false, Occasion::Committed(&costs), heirs)
+        };
+        let busy = |speed| Heir { jobs: 1, ..of(2, speed) };
+        assert_eq!(next(2, 2, &[busy(110), of(3, 90)]), Some(n(3)));
+        assert_eq!(next(2, 0, &[of(3, 100)]), None, "the oldest job stays");
+        assert_eq!(next(1, 1, &[busy(100)]), None, "nothing is gained");
+        assert_eq!(next(1, 1, &[of(3, 40)]), None, "half of this device is faster");
+        assert_eq!(next(0, 0, &[busy(200)]), None, "half of that device is no faster");
+        assert_eq!(next(0, 0, &[busy(300)]), Some(n(2)));
     }
 
     #[test]

@@ -13,6 +13,7 @@ use super::awake::AwakeStopwatch;
 use super::branches::SURVEY_EVERY;
 use super::group::Group;
 use super::groups::Groups;
+use super::quiet::is_within;
 use super::view::LeaderView;
 use crate::runtime::blocking;
 
@@ -66,8 +67,14 @@ impl Groups {
         let mut led = Term(0);
         let mut stood = Instant::now();
         // Whether openraft stands for election by its own timeouts.
-        let mut has_own_timer = !self.config.witness;
+        let mut has_own_timer = group.raft.runtime_config().is_elect_enabled();
         loop {
+            if group.is_quiet() {
+                has_own_timer = false;
+                group.raft.runtime_config().elect(false);
+                group.stay_quiet().await;
+                led = group.leadership.get().term;
+            }
             let now = Instant::now();
             // `is_self` must fall when the lease ends, because another node may be elected right after.
             let lease_ends = group.leadership.get().quorum_acked_at.map(|at| at + self.lease(&group));
@@ -110,7 +117,9 @@ impl Groups {
             let stands = self.stands_at(&group, led, stood);
             // Between distant voters, openraft's random timeouts lie too close together, and split the votes.
             let has_turn = stands.is_some() && !self.delay_of_voters(&group).is_zero();
-            let needs_timer = group.stands.load(Ordering::Relaxed) && !has_turn;
+            // In a group that wakes, openraft's timeouts have all expired long ago.
+            let is_waking = is_within(group.quiet_times.lock().woke_at, self.config.patience());
+            let needs_timer = group.stands.load(Ordering::Relaxed) && !has_turn && !is_waking;
             if std::mem::replace(&mut has_own_timer, needs_timer) != needs_timer {
                 group.raft.runtime_config().elect(needs_timer);
             }
@@ -136,7 +145,7 @@ impl Groups {
     }
 
     /// Says whether this node may lead, and stops it from standing when it may not.
-    fn judge_fitness(&self, group: &Group) {
+    pub(super) fn judge_fitness(&self, group: &Group) {
         let unfit = if self.config.witness {
             Some(WITNESS.to_owned())
         } else if !group.is_empty() && !self.is_authorized(group, self.node) {
@@ -178,7 +187,8 @@ impl Groups {
         let turn = u32::try_from(order.iter().position(|n| *n == self.node)?).ok()?;
         let turns = u32::try_from(order.len()).ok()?;
         // The last heartbeat did not reach all at the same time.
-        let first = (*group.heard.lock())? + self.lease(group) + self.config.heartbeat / 4;
+        let woke_at = group.quiet_times.lock().woke_at;
+        let first = woke_at.max(*group.heard.lock())? + self.lease(group) + self.config.heartbeat / 4;
         // The pre-vote of one member and its request for votes must arrive before the next one stands.
         let delay = self.delay_of_voters(group);
         let pause = self.config.heartbeat / 2 + 2 * delay;
@@ -239,14 +249,21 @@ impl Groups {
             let leader = is_self.then_some(self.node);
             let wait =
                 unfit.map(|why| format!("this node has the leadership of {} and must not use it: {why}", group.model));
-            return LeaderView { leader, term, is_self, quorum_acked_at: age.and_then(|a| now.checked_sub(a)), wait };
+            return LeaderView {
+                leader,
+                term,
+                is_self,
+                quorum_acked_at: age.and_then(|a| now.checked_sub(a)),
+                wait,
+                is_quiet: false,
+            };
         }
         let heard = group.heard.lock().is_some_and(|at| now - at < lease);
         let powerless =
             group.powerless.lock().filter(|(_, at)| now.duration_since(*at) < POWERLESS_FOR).map(|(n, _)| n);
         let leader = m.current_leader.filter(|l| heard && *l != self.node && powerless != Some(*l));
         let leader = leader.filter(|l| self.is_authorized(group, *l));
-        LeaderView { leader, term, is_self: false, quorum_acked_at: None, wait: None }
+        LeaderView { leader, term, ..LeaderView::default() }
     }
 
     /// Gives leadership to the live server with the newest log; the next call tries again if it did not take it.

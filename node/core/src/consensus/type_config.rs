@@ -35,6 +35,8 @@ impl fmt::Display for LogPayload {
                 write!(f, "a branch merged, {} versions set aside", merge.set_aside.len())
             }
             ControlEntry::SetAsideDeleted { name } => write!(f, "{name} deleted"),
+            ControlEntry::CheckpointKept { version, .. } => write!(f, "version {version} kept"),
+            ControlEntry::StopRecorded { job, by } => write!(f, "job {job} was stopped by {by}"),
             ControlEntry::Newer => f.write_str("an entry of a newer release"),
             ControlEntry::JobFailed { job, cause } => write!(f, "job {job} failed: {cause}"),
             ControlEntry::JobEnded { job, end } => write!(f, "job {job} ended: {end:?}"),

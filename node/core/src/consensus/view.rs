@@ -20,6 +20,8 @@ pub struct LeaderView {
     pub quorum_acked_at: Option<Instant>,
     /// The reason why there is no leader, once that has lasted.
     pub wait: Option<String>,
+    /// Whether the group has no leader because it needs none. A command wakes it.
+    pub is_quiet: bool,
 }
 
 impl LeaderView {

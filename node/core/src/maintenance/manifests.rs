@@ -3,31 +3,43 @@
 use super::sweep::Piece;
 use super::{BLOB_REPLICATION, Maintenance};
 use crate::runtime::blocking;
-use starling_protocol::Hash;
+use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::NodeRecord;
 use starling_protocol::repair::Holders;
+use starling_protocol::{Hash, ModelName, NodeId};
 use starling_storage::blobs::missing_chunks;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 impl Maintenance {
+    /// Whoever serves the newest version has its weights: with two such servers no other node needs a copy.
+    fn is_served(&self, model: &ModelName, state: &ModelState, manifest: &Manifest, leaving: bool) -> bool {
+        let invited = &self.services.invited;
+        let serves = |r: &NodeRecord| r.models.iter().any(|m| m.model == *model && m.version == state.version);
+        let stays = |node: &NodeId| invited.has_for(model, *node) && (!leaving || *node != self.services.node());
+        state.served_manifests().any(|served| served == manifest)
+            && invited.of_holders(|r| serves(r).then_some(r.node)).into_iter().filter(stays).count() >= BLOB_REPLICATION
+    }
+
     /// Checks the first manifest after `after`, in the order of their hashes: one question of 32 bytes a chunk to each
     /// node of its window, answered from an index, and at most one transfer to each of two nodes.
     pub(super) async fn sweep_manifest(&self, after: Option<Hash>, holders: &Holders, leaving: bool) -> Piece<Hash> {
-        let mut needed = BTreeMap::new();
-        for (model, state) in self.states() {
-            // Whoever serves the newest version has its weights: with two such servers no other node needs a copy.
-            let serves = |r: &NodeRecord| r.models.iter().any(|m| m.model == model && m.version == state.version);
-            let servers = self.services.invited.of_holders(|r| serves(r).then_some(r.node));
-            let servers: Vec<_> = servers.into_iter().filter(|n| self.services.invited.has_for(&model, *n)).collect();
-            let staying = servers.iter().filter(|n| !leaving || **n != self.services.node()).count();
-            let is_served = |m: &&Manifest| staying >= BLOB_REPLICATION && state.served_manifests().any(|s| s == *m);
-            needed.extend(
-                state.needed_manifests().filter(|m| !is_served(m)).map(|m| (m.hash, (model.clone(), m.clone()))),
-            );
-        }
-        let mut rest = needed.into_iter().filter(|(hash, _)| after.is_none_or(|a| *hash > a));
-        let Some((hash, (model, manifest))) = rest.next() else { return Piece::default() };
+        let states = self.states();
+        let first_after = |after: Option<Hash>| {
+            let mut first: Option<(&ModelName, &Manifest)> = None;
+            for (model, state) in &states {
+                for manifest in state.needed_manifests().filter(|manifest| Some(manifest.hash) > after) {
+                    if first.is_none_or(|(_, first)| manifest.hash < first.hash)
+                        && !self.is_served(model, state, manifest, leaving)
+                    {
+                        first = Some((model, manifest));
+                    }
+                }
+            }
+            first.map(|(model, manifest)| (model.clone(), manifest.clone()))
+        };
+        let Some((model, manifest)) = first_after(after) else { return Piece::default() };
+        let hash = manifest.hash;
         let (invited, groups, local) = (&self.services.invited, &self.services.groups, self.services.node());
         let holders = holders.among(|node| invited.has_for(&model, node) && invited.knows(node, manifest.layout()));
         // Only members of the group learn when a manifest is superseded, and delete it: others hold it where those are
@@ -35,7 +47,7 @@ impl Maintenance {
         let members = [groups.voters(&model), groups.learners(&model)].concat();
         let of_group = holders.among(|node| members.contains(&node));
         let holders = if of_group.open.len() >= BLOB_REPLICATION { of_group } else { holders };
-        let mut piece = Piece { next: rest.next().map(|_| hash), ..Piece::default() };
+        let mut piece = Piece { next: first_after(Some(hash)).map(|_| hash), ..Piece::default() };
         let (store, m) = (self.services.store.clone(), manifest.clone());
         match blocking(move || missing_chunks(&*store, &m)).await {
             Ok(Ok(missing)) if missing.is_empty() => {}

@@ -42,6 +42,8 @@ pub(crate) const BLOB_REPLICATION: usize = 2;
 const FULL_BELOW_BYTES: u64 = 8 << 20;
 /// Room from which a full store is open again. Twice as much, so that it does not change at each put.
 const OPEN_FROM_BYTES: u64 = 16 << 20;
+/// An idle node waits one beat between two collections for so many models.
+const MODELS_PER_BEAT: usize = 16;
 /// Room of a store without a limit.
 const UNLIMITED: u64 = u64::MAX;
 
@@ -151,7 +153,7 @@ impl Maintenance {
         let mut absences = Absences::default();
         let mut sweep = Sweep::default();
         let mut collector = Collector::starting_at((self.services.clock)(), &self.config);
-        let mut next_collection = started;
+        let mut collected_at: Option<Instant> = None;
         // A node that has just started knows no other, and all others would seem to have lost everything.
         let ready = started + self.config.grace;
         loop {
@@ -170,8 +172,8 @@ impl Maintenance {
             if !waiting {
                 sweep.step(&self, &self.holders(absences.away(), leaving), leaving).await;
             }
-            if Instant::now() >= next_collection {
-                next_collection = Instant::now() + self.config.beat;
+            if collected_at.is_none_or(|at| at.elapsed() >= self.collection_interval()) {
+                collected_at = Some(Instant::now());
                 collector = self.collect(collector).await;
             }
             self.status.lock().urgent = sweep.is_urgent();
@@ -186,6 +188,15 @@ impl Maintenance {
                 () = tokio::time::sleep_until(next) => {}
             }
         }
+    }
+
+    /// A collection reads what every model names, so it is rarer with many models while no job fills the disk.
+    fn collection_interval(&self) -> Duration {
+        if *self.intake.lock() == Intake::Full || !self.services.models.running().is_empty() {
+            return self.config.beat;
+        }
+        let beats = self.services.groups.models().len().div_ceil(MODELS_PER_BEAT).max(1);
+        self.config.beat.saturating_mul(u32::try_from(beats).unwrap_or(u32::MAX))
     }
 
     fn live_holders(&self) -> BTreeSet<NodeId> {

@@ -4,10 +4,11 @@ use super::Maintenance;
 use super::collector::{is_past, is_useless};
 use super::sweep::Piece;
 use crate::runtime::blocking;
+use starling_protocol::control::ModelState;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::repair::Holders;
 use starling_protocol::rollout::SealedRollout;
-use starling_protocol::{JobId, NodeId, RolloutId};
+use starling_protocol::{JobId, ModelName, NodeId, RolloutId};
 use starling_storage::{StoreError, rollouts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -78,14 +79,14 @@ impl Maintenance {
         leaving: bool,
     ) -> (Vec<Short>, u64, u64) {
         let local = self.services.node();
-        let replication: BTreeMap<JobId, usize> = self
-            .states()
+        let states = self.states();
+        let replication: BTreeMap<JobId, usize> = states
             .iter()
             .flat_map(|(_, s)| s.jobs.iter().map(|j| (j.job, usize::from(j.spec.replication))).collect::<Vec<_>>())
             .collect();
         let jobs: BTreeSet<JobId> = rows.iter().map(|(job, _)| *job).collect();
         let holders: BTreeMap<JobId, Holders> =
-            jobs.into_iter().map(|job| (job, self.holders_of(job, holders))).collect();
+            jobs.into_iter().map(|job| (job, self.holders_of(job, &states, holders))).collect();
         let mut windows = Vec::with_capacity(rows.len());
         let mut questions: BTreeMap<NodeId, Vec<RolloutId>> = BTreeMap::new();
         for (job, id) in rows {
@@ -154,9 +155,9 @@ impl Maintenance {
     }
 
     /// Those of `holders` that may have the rollouts of `job`.
-    fn holders_of(&self, job: JobId, holders: &Holders) -> Holders {
-        let of_log = self.states().into_iter().find(|(_, state)| state.jobs.iter().any(|j| j.job == job));
-        let model = of_log.map(|(model, _)| model).or_else(|| self.services.models.model_of(job));
+    fn holders_of(&self, job: JobId, states: &[(ModelName, Arc<ModelState>)], holders: &Holders) -> Holders {
+        let of_log = states.iter().find(|(_, state)| state.jobs.iter().any(|j| j.job == job));
+        let model = of_log.map(|(model, _)| model.clone()).or_else(|| self.services.models.model_of(job));
         holders.among(|node| self.services.invited.has_for_any(model.as_ref(), node))
     }
 

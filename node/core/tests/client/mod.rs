@@ -5,6 +5,7 @@ pub(crate) mod compute;
 mod failover;
 mod leases;
 mod moves;
+mod on_demand;
 mod progress;
 mod scoring;
 mod status;

@@ -171,6 +171,7 @@ async fn a_node_that_was_away_for_long_catches_up_by_a_snapshot() {
     }
     world.settle().await;
     let first = ControlEntry::ModelCreated {
+        fork: None,
         model: model(),
         weights: Manifest::of(b"0"),
         files: BTreeMap::new(),

@@ -77,6 +77,7 @@ async fn a_witness_votes_and_does_not_lead() {
         world.start(id(3), Role::Witness).await;
         world.settle().await;
         let first = ControlEntry::ModelCreated {
+            fork: None,
             model: model(),
             weights: Manifest::of(b"0"),
             files: BTreeMap::new(),
@@ -178,6 +179,8 @@ async fn only_members_speak_and_only_they_invite() {
         trusts_strangers: false,
         checks_strangers: false,
         volunteers: None,
+        quiet: false,
+        log_len: 0,
         blocker: None,
     };
     groups.on_announcement(&a);
@@ -195,18 +198,18 @@ async fn one_inviter_cannot_fill_a_node_with_groups() {
     world.settle().await;
     let groups = world.groups(id(1));
     let name = |who: u8, n: u32| ModelName::new(format!("m{who}-{n}")).unwrap();
-    for n in 0..64 {
+    for n in 0..1024 {
         groups.on_join(id(2), &name(2, n), &Lineage::default()).await.unwrap();
     }
-    let refused = groups.on_join(id(2), &name(2, 64), &Lineage::default()).await;
-    assert!(matches!(refused, Err(JoinError::TooMany { max: 64, .. })), "{refused:?}");
+    let refused = groups.on_join(id(2), &name(2, 1024), &Lineage::default()).await;
+    assert!(matches!(refused, Err(JoinError::TooMany { max: 1024, .. })), "{refused:?}");
     groups.on_join(id(2), &name(2, 0), &Lineage::default()).await.unwrap();
     groups.on_join(id(3), &name(3, 0), &Lineage::default()).await.unwrap();
     // The bound holds over a restart.
     world.crash(id(1), false);
     world.start(id(1), Role::Server).await;
     world.settle().await;
-    let refused = world.groups(id(1)).on_join(id(2), &name(2, 64), &Lineage::default()).await;
+    let refused = world.groups(id(1)).on_join(id(2), &name(2, 1024), &Lineage::default()).await;
     assert!(matches!(refused, Err(JoinError::TooMany { .. })), "{refused:?}");
 }
 
@@ -327,6 +330,8 @@ async fn a_returning_member_catches_up_with_a_leader_that_its_log_does_not_name(
         blocker: None,
         checks_strangers: false,
         volunteers: None,
+        quiet: false,
+        log_len: 0,
     });
     world.until("it has all steps", Duration::from_secs(8), |w| w.state(id(3)).version.steps() == 400).await;
 }

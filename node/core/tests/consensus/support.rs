@@ -210,6 +210,7 @@ impl World {
         self.settle().await;
         let voters: Vec<_> = self.nodes.keys().copied().collect();
         let first = ControlEntry::ModelCreated {
+            fork: None,
             model: model(),
             weights: Manifest::of(b"version 0"),
             files: BTreeMap::new(),

@@ -3,6 +3,8 @@
 
 mod devices;
 mod engines;
+mod quiet;
+mod on_demand;
 mod stalls;
 mod weights;
 

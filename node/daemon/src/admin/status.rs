@@ -31,11 +31,13 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         running.map(|agents| format!("agents run {}", count(agents.running, "episode"))).collect();
     doing.extend(loading.iter().map(|loading| loading.text.clone()));
     doing.extend(model_loading::obstacles(core, quotes));
-    for view in &models {
+    let (quiet, awake): (Vec<_>, Vec<_>) = models.iter().partition(|view| core.groups().is_quiet(&view.model));
+    for view in awake {
         doing.extend(
             view.replica.iter().map(|replica| waits::of_model(models.len(), &view.model, &replica.activity.doing)),
         );
     }
+    doing.extend((!quiet.is_empty()).then(|| format!("keeping {} without a job", count(quiet.len(), "model"))));
     doing.extend(node.pauses.ending(node.runner.as_ref()));
     doing.extend(waits.iter().filter(|wait| wait.is_in_doing).map(|wait| wait.text(quotes).to_owned()));
     doing.extend(waits::invitation::standing(node).1);

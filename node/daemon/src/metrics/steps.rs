@@ -94,6 +94,9 @@ pub(crate) async fn follow(node: Node, shutdown: CancellationToken) {
     let mut is_first_look = true;
     loop {
         for model in node.core.groups().models() {
+            if !is_first_look && node.core.groups().is_quiet(&model) {
+                continue;
+            }
             let Some(version) = node.core.groups().state(&model).map(|state| state.borrow().version) else { continue };
             if node.metrics.steps.next(&model) <= version {
                 let (node, name) = (node.clone(), model.clone());

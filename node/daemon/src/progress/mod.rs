@@ -84,6 +84,8 @@ struct ModelWatch {
     job: Option<JobWatch>,
     reported: Reported,
     asked_at: Timestamp,
+    /// The length of the log of a quiet model whose status has been read. It has no news until that changes.
+    read_quiet: Option<u64>,
     /// The leader's work or wait, if it responded when it was last asked.
     leader_doing: Option<String>,
 }
@@ -103,12 +105,14 @@ impl ModelWatch {
             self.job = known.running_job.map(|id| JobWatch::new(id, Pace::new(look.stall_after, look.now)));
             self.reported.running.extend(known.running_job.filter(|_| notifies));
         }
-        let is_needed = notifies
+        let quiet_log_len = known.quiet.then_some(known.log_len);
+        let is_needed = notifies && (!known.quiet || self.read_quiet != quiet_log_len)
             || self.job.as_ref().is_some_and(|job| job.name.is_none() || job.has_steps && job.pace.is_late(look.now));
         // The range also fails once the clock is set back.
         let is_due = has_changed || look.is_last || !(self.asked_at..self.asked_at + ASK_EVERY).contains(&look.now);
         if is_needed && is_due {
             let status = self.read_status(&known, look).await;
+            self.read_quiet = quiet_log_len.filter(|len| status.log_len >= *len);
             if notifies {
                 events.extend(self.reported.news(model, &status, look.started));
             }

@@ -219,8 +219,8 @@ pub fn witness_advice(core: &NodeCore) -> Option<String> {
 
 /// Running jobs whose models have lost their quorum, for nodes outside their groups: members know it first-hand.
 fn quorums(core: &NodeCore) -> Vec<DetectedWait> {
-    let mut models = core.models().list();
-    models.retain(|known| known.running_job.is_some() && core.groups().leadership(&known.model).is_none());
+    let mut models = core.models().running();
+    models.retain(|known| core.groups().leadership(&known.model).is_none());
     let lost = |known: &ModelAnnouncement| {
         let gone: Vec<String> = lost_quorum(core, known)?.iter().map(NodeId::short).collect();
         let (model, voters) = (&known.model, count(known.voters.len(), "voter"));

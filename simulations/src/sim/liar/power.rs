@@ -32,6 +32,8 @@ impl Liar {
             trusts_strangers: true,
             checks_strangers: false,
             volunteers: None,
+            quiet: false,
+            log_len: 0,
             blocker: None,
         };
         self.core.transport().publish(Topic::Models, encode(&Gossip::Model(announcement)));
