@@ -375,9 +375,13 @@ pub enum JobCommand {
         after_help = "Example:\n  starling job evaluate tasks/sums/heldout.jsonl --model demo --samples 1024 --greedy 256"
     )]
     Evaluate(Evaluation),
-    /// List the jobs of all models that this node hosts, with their evaluations.
+    /// List the jobs of all models, with their evaluations.
     #[command(after_help = "Example:\n  starling job list --json")]
-    List,
+    List {
+        /// Also list the jobs of models that were dropped.
+        #[arg(long)]
+        dropped: bool,
+    },
     /// Print the reward of each step as it is committed, the leader's progress between steps, and the reward curve at
     /// the end.
     #[command(after_help = "Examples:\n  starling job watch\n  starling job watch sums\n  starling job watch 0123abcd")]
@@ -399,6 +403,11 @@ pub enum JobCommand {
     /// Export a job's metrics for TensorBoard, as CSV or as JSON lines.
     #[command(after_help = "Example:\n  starling job export sums --format tensorboard --out runs/sums")]
     Export(ExportArgs),
+    /// Go on with a job, with its settings, adapters and optimizer state. Without --fork, a running job is stopped first.
+    #[command(
+        after_help = "Examples:\n  starling job resume sums --steps 100\n  starling job resume sums --from peak --fork slower --set trainer.learning_rate=1e-5"
+    )]
+    Resume(crate::commands::job::ResumeArgs),
     /// Stop a job.
     #[command(after_help = "Example:\n  starling job stop sums")]
     Stop {

@@ -191,15 +191,16 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Completions(args) => shell::completions(&args)?,
         Command::Man(args) => shell::man(&args)?,
         Command::Job(JobCommand::Submit { file, check_prompts, show_check }) => {
-            job::submit(&client()?, &file, check_prompts, show_check, json).await?
+            Box::pin(job::submit(&client()?, &file, check_prompts, show_check, json)).await?
         }
         Command::Job(JobCommand::Rows { source, heldout }) => job::rows(&source, heldout).await?,
-        Command::Job(JobCommand::Preview(args)) => job::preview(&client()?, &args, json).await?,
+        Command::Job(JobCommand::Preview(args)) => Box::pin(job::preview(&client()?, &args, json)).await?,
         Command::Job(JobCommand::Evaluate(asked)) => Box::pin(job::evaluate(&client()?, asked, json)).await?,
         Command::Job(JobCommand::Watch { job: id }) => job::watch(&client()?, id.as_deref(), json).await?,
         Command::Job(JobCommand::Report { job: id, out }) => job::report(&client()?, id.as_deref(), out, json).await?,
         Command::Job(JobCommand::Export(args)) => job::export(&client()?, &args, json).await?,
-        Command::Job(JobCommand::List) => job::list(&client()?, json).await?,
+        Command::Job(JobCommand::List { dropped }) => job::list(&client()?, dropped, json).await?,
+        Command::Job(JobCommand::Resume(args)) => job::resume(&client()?, args, json).await?,
         Command::Job(JobCommand::Stop { job: id }) => job::stop(&client()?, &id, json).await?,
         Command::Agent(command) => on_agents(&client()?, command, json).await?,
         Command::Model(command) => on_models(&client()?, command, json).await?,

@@ -3,226 +3,30 @@
 //! [`ModelState::apply`] is the only place where a step becomes committed: version chain, term fence and
 //! consume-once are checked here, on every replica, in log order.
 
-use crate::codec::{DecodeError, Text, decode_known};
+mod entry;
+
+pub use entry::ControlEntry;
+
+use crate::checkpoint::Checkpoint;
 pub use crate::consumed::{CONSUMED_STEPS_KEPT, Consumed, ConsumedWindow};
-use crate::deployment::{BundleId, Deployments, Offer, OrderError, SignedOrder, Withdrawal};
+use crate::deployment::{Deployments, Offer, OrderError, SignedOrder};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
-use crate::job::{JobSpec, TaskSetSpec};
+use crate::job::TaskSetSpec;
 pub use crate::job_state::{JobEnd, JobState};
-use crate::lineage::{Branch, Lineage};
+use crate::lineage::Lineage;
 use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
-use crate::meeting::BranchMerge;
 use crate::mix::SetProgress;
-use crate::next_release;
 use crate::pin::{PinError, PinnedVersion, Pins};
 use crate::planted::{self, Bug};
-use crate::roster::{Credential, Roster, RosterError, SignedDecision, Strangers};
+use crate::resume::ResumePoint;
+use crate::roster::{Roster, RosterError, Strangers};
 use crate::set_aside::{SET_ASIDE_MAX, SetAside};
-use crate::signed::Verifier;
 pub use crate::step::{EvalScore, EvaluationCompleted, StepCommitted, StepMetrics};
-use crate::time::Timestamp;
-use crate::wire::WIRE_REVISION;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The files of a model beside its weights (`config.json`, `tokenizer.json`, …), by name.
 pub type ModelFiles = BTreeMap<String, Manifest>;
-
-/// One entry of a model's log.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
-pub enum ControlEntry {
-    /// The group's first entry: where the model starts from.
-    ModelCreated {
-        /// The model's name in the mesh, which stays taken even after the model is dropped.
-        model: ModelName,
-        /// The weights of version 0.
-        weights: Manifest,
-        /// Tokenizer, configuration and templates, by file name.
-        files: ModelFiles,
-        /// Who may do what for the model. Empty in logs of former releases: see [`ControlEntry::RosterFounded`].
-        roster: Roster,
-    },
-    /// A job was submitted. Jobs of a model run one after another.
-    JobSubmitted {
-        /// The job's id, [`JobSpec::id`].
-        job: JobId,
-        /// The job's settings, checked by the node that submitted it.
-        spec: Box<JobSpec>,
-        /// Time of submission on the submitting node's clock.
-        at: Timestamp,
-    },
-    /// An optimizer step, which moves the model's version.
-    StepCommitted(Box<StepCommitted>),
-    /// The scores of a finished evaluation.
-    EvaluationCompleted(EvaluationCompleted),
-    /// A job's last entry: the next one begins.
-    JobEnded {
-        /// The job that ends.
-        job: JobId,
-        /// Whether its steps are done or someone stopped it.
-        end: JobEnd,
-    },
-    /// A deployer changes what the model's clients run.
-    AgentOrdered(Box<SignedOrder>),
-    /// The leader found that a deployed agent fails.
-    AgentWithdrawn {
-        /// The bundle that clients no longer run.
-        bundle: BundleId,
-        /// Time and cause of the withdrawal.
-        withdrawal: Withdrawal,
-    },
-    /// The leader found that a canary does well: all new episodes run it.
-    AgentPromoted {
-        /// The canary.
-        bundle: BundleId,
-    },
-    /// An operator chose the servers that host the model.
-    ModelMoved {
-        /// The chosen servers; empty: all.
-        servers: BTreeSet<NodeId>,
-    },
-    /// An operator gives the model up. No entry after it has an effect.
-    ModelDropped,
-    /// The optimizer's state after a step lies on enough nodes. That takes longer than the step, which does not wait.
-    OptimizerStateKept {
-        /// The version that the step made.
-        version: PolicyVersion,
-        /// The state.
-        state: Manifest,
-        /// Nodes that hold it durably.
-        holders: Vec<NodeId>,
-    },
-    /// Who may do what for a model of a release that knew no difference.
-    RosterFounded {
-        /// The first roster.
-        roster: Roster,
-    },
-    /// The leader takes in a node that showed an invitation.
-    Admitted {
-        /// The newcomer.
-        node: NodeId,
-        /// What it showed; replicas check it again.
-        credential: Box<Credential>,
-        /// When it did, on the leader's clock.
-        at: Timestamp,
-    },
-    /// An owner names others, or shuts somebody out.
-    Decided(Box<SignedDecision>),
-    /// An owner's decision before which invited nodes revoked invitations of their own. Only the leader logs it.
-    DecidedLate(Box<SignedDecision>),
-    /// Later steps name their weights as files, which nodes of former releases can neither hold nor serve.
-    ModelUpgraded,
-    /// A version is kept under a name, or no longer.
-    VersionPinned {
-        /// The pin's name.
-        name: String,
-        /// `None` removes the pin.
-        pin: Option<Box<PinnedVersion>>,
-    },
-    /// The leader stops a job that no server could train.
-    JobFailed {
-        /// The job that ends.
-        job: JobId,
-        /// The cause in words.
-        cause: String,
-    },
-    /// The leader takes over what only a branch has that lost against this one.
-    BranchMerged(Box<BranchMerge>),
-    /// An owner deletes a version that was set aside.
-    SetAsideDeleted {
-        /// Its [`SetAside::name`].
-        name: String,
-    },
-    /// An entry that only newer releases know.
-    #[serde(other)]
-    Newer,
-}
-
-impl Text for ControlEntry {
-    fn read(bytes: &[u8]) -> Result<(Self, bool), DecodeError> {
-        match decode_known("log entry", bytes, bytes.len()) {
-            // An unknown value inside a known entry: what the rest of the entry would mean without it is not known.
-            Err(DecodeError::Newer { .. }) => Ok((Self::Newer, false)),
-            read => read,
-        }
-    }
-}
-
-impl ControlEntry {
-    /// The revision of the messages, [`crate::wire::WIRE_REVISION`], from which on replicas know this entry with all that
-    /// it has. A leader logs it once all voters know that revision.
-    #[must_use]
-    pub fn revision(&self) -> u32 {
-        match self {
-            Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
-            Self::DecidedLate(_) | Self::ModelUpgraded | Self::VersionPinned { .. } => 1,
-            Self::ModelCreated { weights, .. } => weights.layout().revision(),
-            Self::JobSubmitted { spec, .. } => spec.revision(),
-            Self::JobFailed { .. } => crate::wire::AGENTS_REVISION,
-            Self::BranchMerged(_) | Self::SetAsideDeleted { .. } => crate::wire::MEETING_REVISION,
-            Self::StepCommitted(step) => step.revision(),
-            Self::EvaluationCompleted(evaluation) => evaluation.revision(),
-            _ => 0,
-        }
-    }
-
-    /// Whether both entries set the same pin, or the model's servers, so that the later one replaces the earlier one.
-    /// All other commands can be repeated without harm.
-    #[must_use]
-    pub fn sets_same_as(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::ModelMoved { .. }, Self::ModelMoved { .. }) => true,
-            (Self::VersionPinned { name, .. }, Self::VersionPinned { name: other, .. }) => name == other,
-            _ => false,
-        }
-    }
-
-    /// Checks the signature of an entry that has one.
-    ///
-    /// # Errors
-    /// [`OrderError::NotSigned`] or [`RosterError::NotSigned`]; the entry must not be applied.
-    pub fn check_signature(&self, verifier: &dyn Verifier) -> Result<(), Refusal> {
-        match self {
-            Self::AgentOrdered(signed) if !signed.is_authentic(verifier) => {
-                Err(OrderError::NotSigned(signed.by()).into())
-            }
-            Self::Admitted { node, credential, .. } if !credential.is_authentic(*node, verifier) => {
-                Err(RosterError::NotSigned(credential.grant.by()).into())
-            }
-            Self::Decided(signed) | Self::DecidedLate(signed) if !signed.is_authentic(verifier) => {
-                Err(RosterError::NotSigned(signed.by()).into())
-            }
-            _ => Ok(()),
-        }
-    }
-
-    /// The entry as a new branch, opened at `fork`, takes it over from the log of the branch before. Steps beyond the
-    /// fork get the new branch's numbers, since another part of the group may have logged others under the old ones.
-    #[must_use]
-    pub fn taken_over(self, fork: PolicyVersion, before: &Branch, branch: &Branch) -> Self {
-        let renumber = |v: PolicyVersion| {
-            let beyond = v > fork && v.mark() == u64::from(before.mark());
-            if beyond { branch.version(v.steps()) } else { v }
-        };
-        match self {
-            Self::StepCommitted(mut step) => {
-                (step.parent, step.version) = (renumber(step.parent), renumber(step.version));
-                Self::StepCommitted(step)
-            }
-            Self::EvaluationCompleted(e) => {
-                Self::EvaluationCompleted(EvaluationCompleted { version: renumber(e.version), ..e })
-            }
-            Self::OptimizerStateKept { version, state, holders } => {
-                Self::OptimizerStateKept { version: renumber(version), state, holders }
-            }
-            Self::VersionPinned { name, pin } => {
-                let pin = pin.map(|pin| Box::new(PinnedVersion { version: renumber(pin.version), ..*pin }));
-                Self::VersionPinned { name, pin }
-            }
-            other => other,
-        }
-    }
-}
 
 /// Answer of the state machine to an entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -309,7 +113,7 @@ pub enum Refusal {
 /// The weights that a job's policy is compared with, or that its adapters lie on.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Reference {
-    /// The job that needs them.
+    /// The job that first needed them. Jobs that resume it keep them.
     pub job: JobId,
     /// The weights before its first step.
     pub weights: Manifest,
@@ -370,6 +174,10 @@ pub struct ModelState {
     pub set_aside: Vec<SetAside>,
     /// The names of those that an owner has deleted, which a member that returns late must not bring back.
     pub set_aside_deleted: BTreeSet<String>,
+    /// The versions that leaders keep so that a run can go back.
+    pub checkpoints: Vec<Checkpoint>,
+    /// The training that made version 0, if the model is a copy.
+    pub fork: Option<Box<ResumePoint>>,
 }
 
 impl ModelState {
@@ -424,7 +232,7 @@ impl ModelState {
         let reference = self.reference.as_ref()?;
         let delta = self.weights_delta.as_ref().filter(|d| d.base == reference.weights)?;
         let job = self.jobs.iter().find(|j| j.job == reference.job)?;
-        let goes_on = self.running_job().is_none_or(|running| running.job == job.job);
+        let goes_on = self.running_job().is_none_or(|running| running.job == job.job || running.spec.resumes.is_some());
         (job.spec.trainer.lora.is_some() && goes_on).then_some(delta)
     }
 
@@ -439,17 +247,21 @@ impl ModelState {
     }
 
     /// The manifests whose chunks must not get lost: weights or the adapters that make them, optimizer state,
-    /// reference, files, agents, pinned versions, and the task sets of jobs that are not over. The difference to former
+    /// reference, files, agents, kept versions, and the task sets of jobs that can go on. The difference to former
     /// weights can be lost, as the weights themselves remain.
     pub fn needed_manifests(&self) -> impl Iterator<Item = &Manifest> {
         let weights = self.served_manifests();
-        let tasks = self.task_sets();
+        let resumable =
+            self.last_trained_job().filter(|job| job.end.is_some() && job.spec.keeps_state() && !self.dropped);
+        let resumable = resumable.into_iter().flat_map(|job| &job.spec.tasks).flat_map(TaskSetSpec::manifests);
+        let tasks = self.task_sets().chain(resumable);
         let optimizer = self.optimizer_state.iter().map(|(_, m)| m);
         let reference = self.reference.iter().map(|r| &r.weights);
         let reference = reference.filter(|first| self.served_manifests().all(|served| served != *first));
         let agents = self.agents.manifests();
         let pinned = self.pins.iter().flat_map(|(_, pin)| pin.manifests());
         let pinned = pinned.chain(self.set_aside.iter().flat_map(SetAside::manifests));
+        let pinned = pinned.chain(self.checkpoints.iter().flat_map(Checkpoint::manifests));
         let pinned = pinned.filter(|pinned| self.served_manifests().all(|served| served != *pinned));
         weights.chain(optimizer).chain(reference).chain(self.files.values()).chain(agents).chain(tasks).chain(pinned)
     }
@@ -483,6 +295,7 @@ impl ModelState {
         let gone: BTreeSet<PolicyVersion> = given_up.iter().map(|s| s.version).collect();
         self.consumed.retain(|by| !gone.contains(&by));
         self.pins.retain(|version| !gone.contains(&version));
+        self.checkpoints.retain(|kept| !gone.contains(&kept.weights.version));
         if let Some(window) = &mut self.consumed_window {
             window.after = window.after.min(self.lineage.back(to.version, CONSUMED_STEPS_KEPT));
             window.total = window.total.saturating_sub(given_up.iter().map(|s| s.consumed.len() as u64).sum());
@@ -523,7 +336,7 @@ impl ModelState {
             return if *entry == ControlEntry::ModelDropped { Ok(Applied::Already) } else { Err(Refusal::Dropped) };
         }
         match entry {
-            ControlEntry::ModelCreated { model, weights, files, roster } => {
+            ControlEntry::ModelCreated { model, weights, files, roster, fork } => {
                 if self.model.is_some() {
                     return Ok(Applied::Already);
                 }
@@ -532,6 +345,9 @@ impl ModelState {
                 self.weights = Some(weights.clone());
                 self.layout = weights.layout();
                 self.files = files.clone();
+                if let Some(fork) = fork {
+                    self.begin_as_fork(fork);
+                }
             }
             ControlEntry::JobSubmitted { job, spec, at } => {
                 if self.model.is_none() {
@@ -540,7 +356,7 @@ impl ModelState {
                 if self.jobs.iter().any(|j| j.job == *job) {
                     return Ok(Applied::Already);
                 }
-                self.jobs.push(JobState {
+                let mut submitted = JobState {
                     job: *job,
                     sets: vec![SetProgress::default(); spec.tasks.len()],
                     spec: (**spec).clone(),
@@ -551,7 +367,10 @@ impl ModelState {
                     difficulties: Vec::new(),
                     lowest_rewards: Default::default(),
                     failure: None,
-                });
+                    stopped_by: None,
+                };
+                self.take_over(&mut submitted);
+                self.jobs.push(submitted);
             }
             ControlEntry::StepCommitted(step) => return self.apply_step(log_term, step),
             ControlEntry::EvaluationCompleted(e) => {
@@ -569,16 +388,21 @@ impl ModelState {
                 return self.try_apply(log_term, &ControlEntry::JobEnded { job: *job, end: JobEnd::Stopped });
             }
             ControlEntry::JobEnded { job, end } => {
+                if self.running_job().is_some_and(|running| running.job == *job) {
+                    self.settle_peak();
+                }
                 let job = self.job_mut(*job)?;
                 if job.end.is_some() {
                     return Ok(Applied::Already);
                 }
                 job.end = Some(end.clone());
-                job.difficulties.clear();
+                if !job.spec.keeps_state() {
+                    job.difficulties.clear();
+                }
                 let warm_start = job.spec.warm_start;
                 // The weights under a job's adapters stay until the next job's first step: until then both can be
                 // exported.
-                if job.spec.trainer.lora.is_none() {
+                if job.spec.trainer.lora.is_none() && !job.spec.keeps_state() {
                     let over = job.job;
                     self.reference.take_if(|r| r.job == over);
                 }
@@ -612,7 +436,7 @@ impl ModelState {
                 self.files.clear();
                 (self.weights, self.weights_delta) = (None, None);
                 (self.optimizer_state, self.reference) = (None, None);
-                (self.agents, self.pins, self.set_aside) = Default::default();
+                (self.agents, self.pins, self.set_aside, self.checkpoints, self.fork) = Default::default();
                 self.dropped = true;
             }
             ControlEntry::OptimizerStateKept { version, state, holders } => {
@@ -648,6 +472,14 @@ impl ModelState {
             }
             ControlEntry::BranchMerged(merge) => return self.apply_merge(log_term, merge),
             ControlEntry::SetAsideDeleted { name } => return Ok(done(self.delete_set_aside(name))),
+            ControlEntry::CheckpointKept { version, kind } => return Ok(done(self.keep_checkpoint(*version, *kind))),
+            ControlEntry::StopRecorded { job, by } => {
+                let job = self.job_mut(*job)?;
+                if job.end != Some(JobEnd::Stopped) || job.stopped_by.is_some() {
+                    return Ok(Applied::Already);
+                }
+                job.stopped_by = Some(*by);
+            }
             ControlEntry::Newer => return Err(Refusal::Newer),
         }
         Ok(Applied::Yes)
@@ -698,6 +530,7 @@ impl ModelState {
         };
         let job = self.job_mut(step.job)?;
         let (starts, needs_first) = (job.steps == 0, job.spec.trainer.needs_first_weights());
+        let resumes = job.spec.resumes.is_some();
         job.steps += 1;
         job.sets.clone_from(&step.sets);
         job.note_outcomes(&step.outcomes);
@@ -705,6 +538,9 @@ impl ModelState {
             job.note_reward(set, *reward);
         }
         if starts {
+            self.jobs.iter_mut().filter(|job| job.end.is_some()).for_each(|job| job.difficulties.clear());
+        }
+        if starts && !(resumes && self.reference.is_some()) {
             let first = former.filter(|_| needs_first);
             self.reference = first.map(|weights| Reference { job: step.job, weights, holders: former_holders });
         }
@@ -718,6 +554,7 @@ impl ModelState {
             self.optimizer_holders.clone_from(&step.holders);
         }
         self.consume(step);
+        self.judge_checkpoint(&step.metrics);
         self.terms.insert(step.term);
         self.agents.note_trained(&step.metrics.agents);
         Ok(Applied::Yes)
@@ -747,6 +584,7 @@ fn done(changed: bool) -> Applied {
 mod tests {
     use super::*;
     use crate::ids::Hash;
+    use crate::time::Timestamp;
 
     fn id(n: u64) -> RolloutId {
         Hash::of(&n.to_be_bytes())

@@ -10,6 +10,7 @@ use crate::judge::Judging;
 use crate::lora::LoraSpec;
 use crate::manifest::Manifest;
 use crate::mix::{TaskWeight, silent_step};
+use crate::resume::Resumed;
 use crate::role::{self, Roles};
 use crate::roster::Strangers;
 use crate::script::ScriptSettings;
@@ -319,6 +320,15 @@ pub struct JobSpec {
     /// How the Python script that submitted the job runs its episodes. Leaders do not read it.
     #[serde(default)]
     pub script: Option<Box<ScriptSettings>>,
+    /// The job whose adapters, optimizer state and reference policy this one takes over. The submitting node sets it.
+    #[serde(default)]
+    pub resumes: Option<Resumed>,
+    /// The steps between two versions that are kept with their optimizer state. With 0, not even the peak is kept.
+    #[serde(default)]
+    pub keep_every: Option<u64>,
+    /// The submitting node, which sets this unless a server or witness runs a release before 0.6.0.
+    #[serde(default)]
+    pub submitted_by: Option<NodeId>,
 }
 
 /// Most deployers of a job.
@@ -382,6 +392,9 @@ impl JobSpec {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
     #[must_use]
     pub fn revision(&self) -> u32 {
+        if self.resumes.is_some() || self.keep_every.is_some() {
+            return crate::wire::MEETING_REVISION;
+        }
         let has_formula = self.trainer.algorithm.loss_formula().is_some() || self.advantage_formulas().next().is_some();
         if has_formula || self.episode != EpisodeSpec::default() {
             return crate::wire::AGENTS_REVISION;
@@ -467,7 +480,7 @@ impl JobSpec {
         need((1..=64).contains(&t.minibatches), "trainer.minibatches", "1 to 64", t.minibatches)?;
         let c = &t.schedule;
         need(
-            c.warmup_steps < self.steps.max(1),
+            c.warmup_steps < self.planned_steps().max(1),
             "trainer.schedule.warmup_steps",
             "fewer than `steps`",
             c.warmup_steps,
@@ -501,7 +514,7 @@ impl JobSpec {
                 "1 to 128 bytes",
                 set.name.len(),
             )?;
-            set.weight.validate(&at("weight"), self.steps)?;
+            set.weight.validate(&at("weight"), self.planned_steps())?;
             need(
                 set.own.scale > 0.0 && set.own.scale.is_finite(),
                 &at("scale"),
@@ -520,7 +533,7 @@ impl JobSpec {
             )?;
         }
         let weights: Vec<_> = self.tasks.iter().map(|set| set.weight).collect();
-        if let Some(step) = silent_step(&weights, self.steps).filter(|_| !weights.is_empty()) {
+        if let Some(step) = silent_step(&weights, self.planned_steps()).filter(|_| !weights.is_empty()) {
             need(false, "tasks[].weight", "a set with a weight above 0 in every step", format!("none in step {step}"))?;
         }
         role::validate(&self.roles, &self.model)?;

@@ -2,7 +2,7 @@
 
 use crate::assignment::EvalPhase;
 use crate::difficulty::{Difficulties, GroupOutcome};
-use crate::ids::JobId;
+use crate::ids::{JobId, NodeId};
 use crate::job::JobSpec;
 use crate::mix::SetProgress;
 use crate::step::EvaluationCompleted;
@@ -48,7 +48,7 @@ pub struct JobState {
     pub evaluations: Vec<EvaluationCompleted>,
     /// Cause of its end; `None` while it runs or waits.
     pub end: Option<JobEnd>,
-    /// What its steps have shown of the tasks of each set, while it runs and [draws by that](JobSpec::draw_by_difficulty).
+    /// What its steps have shown of the tasks of each set, if it [draws by that](JobSpec::draw_by_difficulty).
     #[serde(default)]
     pub difficulties: Vec<Difficulties>,
     /// The lowest reward so far of each task set that has had a negative one.
@@ -57,6 +57,9 @@ pub struct JobState {
     /// Why its leader has stopped it, if it has.
     #[serde(default)]
     pub failure: Option<String>,
+    /// The node at which somebody stopped it.
+    #[serde(default)]
+    pub stopped_by: Option<NodeId>,
 }
 
 impl JobState {

@@ -87,6 +87,9 @@ pub struct ModelStatus {
     /// The number of entries that the node's log has had.
     #[serde(default)]
     pub log_len: u64,
+    /// The versions that are kept without a pin, besides the newest ones.
+    #[serde(default)]
+    pub checkpoints: Vec<(crate::checkpoint::CheckpointKind, crate::pin::PinnedVersion)>,
 }
 
 /// What a running job lacks so that its next step comes.
@@ -180,6 +183,15 @@ pub struct JobSettings {
     /// How a Python script runs its episodes; null once the job is over.
     #[serde(default)]
     pub script: Option<Box<crate::script::ScriptSettings>>,
+    /// The job that it resumes.
+    #[serde(default)]
+    pub resumes: Option<crate::resume::Resumed>,
+    /// The node at which it was submitted, if that is recorded.
+    #[serde(default)]
+    pub submitted_by: Option<NodeId>,
+    /// The node at which somebody stopped it, if that is recorded.
+    #[serde(default)]
+    pub stopped_by: Option<NodeId>,
 }
 
 /// A formula of a job, for people.
@@ -229,6 +241,9 @@ impl From<&JobState> for JobStatus {
                 formulas: PrintedFormula::all_of(&job.spec),
                 straggler_timeout_s: job.spec.straggler_timeout_s,
                 script: job.spec.script.clone().filter(|_| job.end.is_none()),
+                resumes: job.spec.resumes.clone(),
+                submitted_by: job.spec.submitted_by,
+                stopped_by: job.stopped_by,
             }),
         }
     }

@@ -31,6 +31,7 @@ fn ledger_of(term: u64, spec: JobSpec) -> Ledger {
         evaluations: Vec::new(),
         end: None,
         failure: None,
+        stopped_by: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

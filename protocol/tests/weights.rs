@@ -41,6 +41,7 @@ fn model() -> ModelState {
     let spec = JobSpec { trainer: TrainerSpec { lora, ..TrainerSpec::default() }, ..job(ModelName::new("m").unwrap()) };
     let submitted = |job| ControlEntry::JobSubmitted { job, spec: Box::new(spec.clone()), at: Timestamp(0) };
     let created = ControlEntry::ModelCreated {
+        fork: None,
         model: spec.model.clone(),
         weights: named("base"),
         files: Default::default(),
@@ -129,4 +130,22 @@ fn a_pinned_version_is_needed_until_it_is_unpinned_or_given_up() {
     assert_eq!(["adapters 1", "adapters 2", "adapters 3"].map(|m| needs(&state, m)), [false, true, false]);
     apply(&mut state, &[ControlEntry::ModelDropped]);
     assert_eq!(state.needed_manifests().count(), 0);
+}
+
+#[test]
+fn of_two_jobs_that_resume_one_version_the_second_fails() {
+    let mut state = model();
+    let trained =
+        |job, version| ControlEntry::StepCommitted(Box::new(step(job, version, "weights", Some(("base", "adapters")))));
+    let ended = |job| ControlEntry::JobEnded { job, end: JobEnd::Stopped };
+    apply(&mut state, &[trained(FIRST, 1), ended(FIRST), ended(SECOND)]);
+    let point = state.resume_point(state.version).unwrap();
+    let spec = Box::new(JobSpec { resumes: Some(point.place()), ..point.source.spec });
+    let resuming = |id| ControlEntry::JobSubmitted { job: JobId([id; 16]), spec: spec.clone(), at: Timestamp(1) };
+    let winner = JobId([3; 16]);
+    apply(&mut state, &[resuming(3), resuming(4), trained(winner, 2), ended(winner), resuming(5)]);
+    let has_failed: Vec<bool> = state.jobs[2..].iter().map(|job| job.failure.is_some()).collect();
+    assert_eq!(has_failed, [false, true, true]);
+    assert_eq!(state.running_job(), None);
+    assert_eq!(state.reference.unwrap().weights, named("base"));
 }

@@ -9,7 +9,7 @@ from ._agent import Environment, Episode, Message, ModelError, Result, Tool, Too
 
 __all__ = ["Environment", "Episode", "Message", "ModelError", "Result", "Tool", "ToolRun", "Unavailable", "run"]
 __all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
-__all__ += ["attach", "copy_model", "drop_model", "install_engines", "preview", "train", "where"]
+__all__ += ["attach", "copy_model", "drop_model", "install_engines", "preview", "resume", "train", "where"]
 __all__ += ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
 
 if TYPE_CHECKING:
@@ -17,7 +17,21 @@ if TYPE_CHECKING:
     from ._hardware import install_engines
     from ._study import BudgetExceeded, Conclusion, Study, Trial, study
     from ._traced import where
-    from ._training import EpisodeError, Error, Evaluation, Job, Preview, Step, TaskSet, attach, copy_model, drop_model, preview, train
+    from ._training import (
+        EpisodeError,
+        Error,
+        Evaluation,
+        Job,
+        Preview,
+        Step,
+        TaskSet,
+        attach,
+        copy_model,
+        drop_model,
+        preview,
+        resume,
+        train,
+    )
 else:
     # An agent may start once for each episode, and should not pay for importing asyncio and the rest.
     def __getattr__(name):

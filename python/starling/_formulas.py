@@ -34,7 +34,7 @@ def with_formulas(settings: Mapping[str, Any]) -> dict[str, Any]:
     for argument, key in _KEY_IN_ALGORITHM.items():
         if settings.get(argument) is not None:
             given = job.get("algorithm")
-            algorithm = dict(given) if isinstance(given, Mapping) else {"preset": given}
+            algorithm = dict(given) if isinstance(given, Mapping) else {} if given is None else {"preset": given}
             if algorithm.get(key) is not None:
                 raise error_in(argument, f"{argument}: expected either this argument or `algorithm.{key}`, got both")
             job["algorithm"] = {**algorithm, key: {"formula": lines_of(argument, settings[argument])}}

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
 import os
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
 from typing import Any
 
@@ -51,6 +53,7 @@ class Job:
             solver.expect_steps_of((entry.get("groups_per_step") or 0) * (entry["group_size"] or 0))
         self._steps = StepReader()
         self._is_stopped = False
+        self._steps_before: int = (entry.get("resumes") or {}).get("steps", 0)
         first = entry.get("warm_start")
         self.warm_start = Job(node, first, None) if first else None
 
@@ -59,7 +62,12 @@ class Job:
 
     def __iter__(self) -> Iterator[Step]:
         """Yields the steps that this object has not yielded yet. Leaving the loop pauses this process's episodes, not the job."""
-        caller, episodes, progress, solver = Caller(), None, None, self._solver
+        with contextlib.closing(self._run(Caller())) as steps:
+            yield from (step for step in steps if step is not None)
+
+    def _run(self, caller: Caller) -> Generator[Step | None, None, None]:
+        """Also yields None after each wait, so that one thread can take turns between jobs that share `caller`."""
+        episodes, progress, solver = None, None, self._solver
         entry = self._entry(evaluations=False)
         try:
             if self.warm_start is not None and self.warm_start._entry(evaluations=False)["end"] is None:
@@ -69,12 +77,13 @@ class Job:
                 progress = Progress(self._node, entry, self._steps.last.number, () if solver is None else solver.examples)
             while True:
                 if isinstance(solver, Rewards):
-                    solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
+                    solver.state.global_step = self._steps_before + entry["steps"]
+                    solver.state.max_steps = self._steps_before + entry["of"]
                 if episodes is None and solver is not None and entry["end"] is None:
                     episodes = Episodes(self._node, entry, solver, caller, self._policy)
                 if entry["steps"] != self._steps.last.number:
                     for step, _ in self._steps.read(self._records_after, entry["steps"]):
-                        yield step
+                        yield dataclasses.replace(step, number=self._steps_before + step.number)
                 if entry.get("failure"):
                     raise Error(f"job {self.name} has failed, because {entry['failure']}")
                 if episodes is not None and episodes.failure is not None:
@@ -84,6 +93,7 @@ class Job:
                     self._solver = None
                     return
                 caller.serve(_LOOK_EVERY_S)
+                yield None
                 entry = self._entry(evaluations=False, pause=caller.serve)
         finally:
             try:
@@ -104,7 +114,7 @@ class Job:
         return self
 
     def stop(self) -> None:
-        """Ends the job for good, with its warm start. Their steps stay committed."""
+        """Ends the job, with its warm start. Their steps stay committed, and `resume` goes on from them."""
         if self._entry()["end"] is None:
             self._node.command("job", "stop", self.id)
         self._is_stopped = True
@@ -117,7 +127,7 @@ class Job:
     @property
     def evaluations(self) -> list[Evaluation]:
         """The evaluations that have finished, the oldest first."""
-        return evaluations_of(self._entry())
+        return [dataclasses.replace(it, step=self._steps_before + it.step) for it in evaluations_of(self._entry())]
 
     @property
     def best(self) -> Evaluation | None:
@@ -208,7 +218,7 @@ class Job:
         return f"a server of {missing[0]['model']}: {missing[0]['error']}" if missing else None
 
     def _jobs(self, evaluations: bool) -> list[dict[str, Any]]:
-        query = f"?progress_of={self.model}" if self.model and not evaluations else ""
+        query = f"?{'model' if evaluations else 'progress_of'}={self.model}" if self.model else ""
         return self._node.request(f"/starling/v1/jobs{query}", timeout_s=PATIENCE_S)["jobs"]
 
 

@@ -111,9 +111,9 @@ class JobFiles:
 
     def write(self, keys: Mapping[str, Any]) -> None:
         job = dict(keys)
-        if job.get("tasks") and all("heldout" in table for table in job["tasks"]):
+        if job.get("tasks") and not job.get("resume") and all("heldout" in table for table in job["tasks"]):
             job.setdefault("evaluate", {"at_start": True, "at_end": job.get("steps") != 0})
-        self.job.write_text(json.dumps(_plain(job, ""), ensure_ascii=False), encoding="utf-8")
+        self.job.write_text(as_json(job, ""), encoding="utf-8")
 
     def explain(self, failure: Failure) -> Error:
         """The error for a command's failure. It names the caller's argument and row in place of a file of rows and its line."""
@@ -150,6 +150,11 @@ def _location(path: str | os.PathLike[str]) -> str:
         if name and not os.path.exists(name["owner"]) and not path.lower().endswith(_FILE_ENDINGS):
             return _HUB + path
     return os.path.abspath(os.path.expanduser(path))
+
+
+def as_json(value: Any, key: str) -> str:
+    """The value of the job's `key`, which errors name."""
+    return json.dumps(_plain(value, key), ensure_ascii=False)
 
 
 def _plain(value: Any, field: str) -> Any:

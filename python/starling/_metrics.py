@@ -10,7 +10,7 @@ from typing import Any
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """A committed step. `number` counts from 1 in its job, and `reward` is the mean over its scored episodes, or NaN without any."""
+    """A committed step. `number` counts from 1, and goes on across a resume. `reward` is the mean over its scored episodes, or NaN."""
 
     number: int
     version: int

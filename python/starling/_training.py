@@ -17,7 +17,7 @@ from ._errors import EpisodeError, Error, notify, warn
 from ._formulas import with_formulas
 from ._hardware import describe, install_engines, tell_fit
 from ._job import Job, how_to_go_on, listed_jobs
-from ._job_file import JobFiles, TaskSet, model_table, teacher_table
+from ._job_file import JobFiles, TaskSet, as_json, model_table, teacher_table
 from ._loop import ARGUMENTS, TOOLS_NEED_REWARD, Loop
 from ._metrics import Evaluation, Step
 from ._node import Node
@@ -27,7 +27,7 @@ from ._tool_use import EMPTY_PROMPT, EnvironmentFactory, Tools
 from .settings import Formula, JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
 
 __all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
-__all__ += ["attach", "copy_model", "drop_model", "install_engines", "preview", "train"]
+__all__ += ["attach", "copy_model", "drop_model", "install_engines", "preview", "resume", "train"]
 
 # A node that has just started needs a moment to hear of the mesh's jobs.
 _JOB_KNOWN_WITHIN_S = 10
@@ -151,7 +151,7 @@ def train(
     for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
         if remark not in told:
             notify(remark)
-    if "path" in table and not report["created"]:
+    if "path" in table and not report["created"] and "resumes" not in report:
         notify(f"the mesh already has {report['model']}, so the job continues from its weights there")
     return Job(node, report["job"], solver, loop.policy())
 
@@ -268,6 +268,38 @@ def attach(
             known = ", ".join(f"{entry['name']} ({entry['job'][:8]})" for entry in jobs[-10:]) or "none"
             raise Error(f"job: expected the name or id of one job on {node.data}, got {job!r}; the newest jobs are: {known}")
         time.sleep(0.2)
+
+
+def resume(
+    job: str | Job,
+    *,
+    steps: int | None = None,
+    fork: str | None = None,
+    version: int | str | None = None,
+    data: str | os.PathLike[str] | None = None,
+    node_options: Sequence[str] = (),
+    **keys: Any,
+) -> Job:
+    """Submits a job that goes on with the tasks, settings, adapters and optimizer state of `job`, and returns it.
+
+    Args:
+        job: A job, or its name, id or id prefix. Without `fork`, it is stopped if it still runs.
+        steps: The number of further steps. The default is the rest of the job's steps.
+        fork: The name of a new model that trains in place of the job's own.
+        version: With `fork`, an earlier version to go back to: a number, a pin's name, `"best"` or `"peak"`.
+        keys: The job's functions, such as `reward`, as for `attach`, and the settings that change, as for `train`.
+    """
+    of_loop = _loop_arguments(keys)
+    # A mistake in these arguments must not stop the running job.
+    Loop(**of_loop)
+    changes = with_formulas({key: value for key, value in keys.items() if key not in ARGUMENTS and value is not None})
+    options = [f"--set={key}={as_json(value, key)}" for key, value in changes.items()]
+    options += [f"--{name}={value}" for name, value in {"steps": steps, "fork": fork, "from": version}.items() if value is not None]
+    earlier = attach(job, data=data, node_options=node_options)
+    report = earlier._node.command("job", "resume", earlier.id, *options)
+    for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
+        notify(remark)
+    return attach(report["job"], data=earlier._node.data, **of_loop)
 
 
 def copy_model(model: str, name: str, *, data: str | os.PathLike[str] | None = None, node_options: Sequence[str] = ()) -> str:

@@ -423,6 +423,8 @@ class _CommonSettings(TypedDict, total=False):
     """The number of nodes that store a replica of each rollout."""
     lease_ttl_s: int
     """For how many seconds a client may be silent before its episode is given to another client."""
+    keep_every: int
+    """Keeps every n-th version with its optimizer state, up to the newest eight."""
     optimizer_state_every: int
     """Replicates the optimizer state after every n-th step; 0 means never."""
 
@@ -434,6 +436,8 @@ class JobSettings(_CommonSettings, total=False):
     """The job's display name. The default is the model's name."""
     roles: Mapping[str, RoleSettings]
     """Other models that agents may call, by the names under which they call them."""
+    resume: bool
+    """Whether the job takes over the optimizer state, the adapters and the unnamed settings of the model's last job."""
 
 
 class _EpisodeArguments(TypedDict, total=False):

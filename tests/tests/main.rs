@@ -24,6 +24,7 @@ mod liar;
 mod life;
 mod long_episodes;
 mod machines;
+mod many_models;
 mod members;
 mod models;
 mod notifications;

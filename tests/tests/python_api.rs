@@ -42,6 +42,11 @@ async fn a_first_script_hears_of_its_hardware_and_its_job_remembers_its_requests
 }
 
 #[tokio::test]
+async fn jobs_are_resumed_and_forked_with_their_state() -> anyhow::Result<()> {
+    unittest("resuming.py", &["Exactness", "OneServer", "Team"]).await
+}
+
+#[tokio::test]
 async fn environments_train_and_every_episode_has_its_end() -> anyhow::Result<()> {
     unittest("episodes.py", &[]).await
 }

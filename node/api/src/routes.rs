@@ -6,7 +6,8 @@ use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
 use crate::types::episode_export::{EpisodePage, EpisodePageRequest};
 use crate::types::jobs::{
-    JobChecked, JobList, JobStopped, JobsQuery, StepList, StepsQuery, StoredChunk, Submission, SubmitReport,
+    JobChecked, JobList, JobStopped, JobsQuery, ResumeRequest, StepList, StepsQuery, StoredChunk, Submission,
+    SubmitReport,
 };
 use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersRequest, TicketQuery, TicketResponse};
 use crate::types::models::{
@@ -166,6 +167,8 @@ routes! {
     PREVIEW_JOB: POST "/jobs/preview", Route<Body<PreviewRequest>, Preview>;
     /// Stores a chunk of a task set, so that a job can name the set without bringing it.
     STORE_TASK_CHUNK: POST "/tasks/chunks", Route<Chunk, StoredChunk>;
+    /// Submits a job that goes on where this one ended, with its settings and its optimizer state.
+    RESUME_JOB: POST "/jobs/{job}/resume", Route<Body<ResumeRequest>, SubmitReport, JobId>;
     /// Stops a job.
     STOP_JOB: POST "/jobs/{job}/stop", Route<(), JobStopped, JobId>;
     /// The models of the mesh and their servers.

@@ -13,6 +13,7 @@ use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Time
 use starling_storage::{StoreError, consumed, steps};
 use starling_transport::{CallError, InboundError};
 use std::ops::RangeInclusive;
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Limit of a question: a person waits for the answer.
@@ -42,6 +43,12 @@ pub enum QuestionError {
     /// No member reported which steps trained on the rollouts; `failed` has the errors of those that were asked.
     #[error("nobody says what trained {model}: {}", bracketed(.failed))]
     TrainedUnknown { model: ModelName, failed: Vec<Self> },
+    /// No member reported the model's jobs; `failed` has the errors of those that were asked.
+    #[error("no server of {model} reports its jobs: {}", bracketed(.failed))]
+    HistoryUnknown { model: ModelName, failed: Vec<Self> },
+    /// The node is not in the model's group, or has not caught up.
+    #[error("{} has no current replica of the model", .member.short())]
+    NoReplica { member: NodeId },
     /// This node's store cannot be read.
     #[error(transparent)]
     Store(#[from] StoreError),
@@ -196,12 +203,21 @@ impl NodeCore {
     }
 
     pub(crate) async fn question(&self, peer: NodeId, question: &ModelsCall) -> Result<ModelsReply, QuestionError> {
-        let answer = self.transport().call(peer, Service::Models, encode(question).into(), ASK_LIMIT).await?;
+        self.question_within(peer, question, ASK_LIMIT).await
+    }
+
+    pub(crate) async fn question_within(
+        &self,
+        peer: NodeId,
+        question: &ModelsCall,
+        limit: Duration,
+    ) -> Result<ModelsReply, QuestionError> {
+        let answer = self.transport().call(peer, Service::Models, encode(question).into(), limit).await?;
         Ok(decode("models reply", &answer, CALL_LEN_BYTES_MAX)?)
     }
 
     /// Serves a [`Service::Models`] call.
-    pub(crate) async fn on_question(&self, from: NodeId, call: ModelsCall) -> Result<Bytes, InboundError> {
+    pub(crate) async fn on_question(self: &Arc<Self>, from: NodeId, call: ModelsCall) -> Result<Bytes, InboundError> {
         let failed = |e: QuestionError| InboundError::Unavailable(e.to_string());
         let mut reply = ModelsReply { now: (self.clock())(), ..ModelsReply::default() };
         match call {
@@ -239,6 +255,13 @@ impl NodeCore {
             ModelsCall::Credit { model, after } => {
                 reply.credit = self.credit_of(from, model, after).await.map_err(failed)?
             }
+            ModelsCall::Jobs(ref model) | ModelsCall::ResumePoint { ref model, .. } => {
+                reply = ModelsReply { now: reply.now, ..self.own_history(model, &call).await.map_err(failed)? };
+            }
+            ModelsCall::Episodes { model, call } => {
+                reply.episodes = self.on_episodes_call(model, call).await.map_err(failed)?
+            }
+            ModelsCall::Create(seed) => reply.refusal = self.on_create(from, *seed).await.err(),
             ModelsCall::Unreached => {
                 reply.unreached = self.missed();
             }

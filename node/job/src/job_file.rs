@@ -7,6 +7,7 @@ mod episode;
 mod json;
 mod learning_rate;
 mod reading;
+mod resuming;
 mod transcripts;
 
 use crate::model_source::ModelChoice;
@@ -35,6 +36,7 @@ use std::collections::BTreeMap;
 pub use episode::EpisodeTable;
 pub use learning_rate::{learning_rate, supervised_learning_rate};
 pub use reading::{ReadJob, read_job};
+pub use resuming::{changes_of, resumed_spec};
 pub use transcripts::TranscriptsChoice;
 
 /// The keys of `job.toml`.
@@ -116,6 +118,14 @@ pub struct JobFile {
     pub judges: Vec<JudgeTable>,
     /// How a Python script runs the episodes.
     pub script: Option<ScriptSettings>,
+    /// Steps between two versions that are kept with their optimizer state.
+    pub keep_every: Option<u64>,
+    /// Whether the job takes over the state and the settings of its model's last job.
+    #[serde(default)]
+    pub resume: bool,
+    /// With `resume`, the settings that the file names, and that so replace the stored ones.
+    #[serde(skip)]
+    named: resuming::Keys,
 }
 
 /// `teacher = "…"`, or `[teacher]`.
@@ -544,7 +554,12 @@ impl JobFile {
     /// # Errors
     /// What was expected, with the line and column in TOML, and with the path of the key in JSON.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
-        if json::is_json(text) { json::parse(text) } else { from_toml(text) }
+        let mut file: Self = if json::is_json(text) { json::parse(text)? } else { from_toml(text)? };
+        if file.resume {
+            file.named =
+                resuming::named_in(if json::is_json(text) { serde_json::from_str(text)? } else { from_toml(text)? });
+        }
+        Ok(file)
     }
 
     /// A job that trains nothing and evaluates `model` once, on one set.
@@ -583,6 +598,9 @@ impl JobFile {
             draw_by_difficulty: false,
             episode: Default::default(),
             script: None,
+            keep_every: None,
+            resume: false,
+            named: resuming::Keys::new(),
             optimizer_state_every: None,
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),

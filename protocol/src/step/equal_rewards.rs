@@ -116,7 +116,8 @@ impl EqualRewardsCause {
             }
             Self::NoExploration => {
                 "the policy no longer explores, and repeats the same failing answers: raise `sampling.temperature`, or \
-                 train an earlier version with a lower `trainer.learning_rate`"
+                 go back with `starling job resume JOB --from peak --fork NEW_MODEL \
+                 --set trainer.learning_rate=LOWER_RATE`"
             }
             Self::SolvedOrNever => {
                 "the model always solves some of these tasks and never the others: add tasks in between, raise \

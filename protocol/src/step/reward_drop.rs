@@ -27,7 +27,8 @@ impl std::fmt::Display for RewardDrop {
         write!(
             f,
             "the reward of the task set {set:?} has fallen from {best:.3} to {recent:.3}: check whether the environment \
-             has changed, or train an earlier version with a lower `trainer.learning_rate`"
+             has changed, or go back with `starling job resume JOB --from peak --fork NEW_MODEL \
+                 --set trainer.learning_rate=LOWER_RATE`"
         )
     }
 }

@@ -34,6 +34,7 @@ impl Job {
             evaluations: Vec::new(),
             end: None,
             failure: None,
+            stopped_by: None,
             difficulties: Vec::new(),
             lowest_rewards: Default::default(),
         };

@@ -41,6 +41,7 @@ fn each_set_has_its_scheduled_share_however_slow_or_broken_it_is() {
         evaluations: Vec::new(),
         end: None,
         failure: None,
+        stopped_by: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

@@ -69,6 +69,7 @@ pub(crate) fn ledger_of_job(job: JobId, spec: JobSpec, len_bytes: u32) -> Ledger
         evaluations: Vec::new(),
         end: None,
         failure: None,
+        stopped_by: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

@@ -134,3 +134,25 @@ async fn a_server_that_is_too_distant_gets_no_vote() -> anyhow::Result<()> {
     mesh.passed();
     Ok(())
 }
+
+#[tokio::test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+async fn a_distant_client_forks_a_running_job_and_resumes_it() -> anyhow::Result<()> {
+    let network = Network::of_homes(4, &[])?;
+    (0..4).try_for_each(|i| network.shape(i, apart(ms(400))))?;
+    let mut mesh = three_servers("distant-fork", network, 0).await?;
+    let client = 3;
+    for options in [&["--fork", "fork"][..], &[]] {
+        let report = mesh[client].cli_json(&[&["job", "resume", "endless", "--steps", "2"], options].concat()).await?;
+        eprintln!("{report}");
+        // The stop saves the optimizer's state, of which the running job has made no copy yet.
+        ensure!(!options.is_empty() || report["warnings"].is_null(), "{report}");
+        let finished = format!("2/2 finished submitted by {} resumes", &mesh[client].id().to_string()[..8]);
+        let model = report["model"].as_str().unwrap_or_default();
+        says(&mesh, client, &["job", "list"], &[&format!("{model} {finished}")]).await?;
+    }
+    mesh.stop_all().await?;
+    mesh.read_stores()?.ensure_clean()?;
+    mesh.passed();
+    Ok(())
+}

@@ -5,14 +5,15 @@ use crate::EMBEDDED_MODEL;
 use crate::points::Point;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::job::JobSpec;
+use starling_protocol::resume::Resumed;
 use starling_protocol::script::ScriptSettings;
 use starling_protocol::status::JobStatus;
 use starling_protocol::step::StepSummary;
 use starling_protocol::words::count;
-use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, Timestamp};
+use starling_protocol::{Hash, JobId, ModelName, NodeId, PolicyVersion, Timestamp};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -22,11 +23,19 @@ pub struct JobsQuery {
     /// Lists only this model's jobs, and leaves out their evaluations. The list may be two seconds old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress_of: Option<ModelName>,
+    /// Lists only this model's jobs.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub model: Option<ModelName>,
+    /// Also lists the jobs of models that were dropped.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub dropped: bool,
 }
 
 impl JobsQuery {
     /// The jobs of all models, with their evaluations.
-    pub const ALL: &Self = &Self { progress_of: None };
+    pub const ALL: &Self = &Self { progress_of: None, model: None, dropped: false };
+    /// The same with the jobs of dropped models.
+    pub const WITH_DROPPED: &Self = &Self { progress_of: None, model: None, dropped: true };
 }
 
 /// The jobs of all models.
@@ -59,6 +68,7 @@ impl JobList {
 /// A job, or a placeholder for the jobs of a model whose servers do not respond.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(untagged, try_from = "Value")]
+#[expect(clippy::large_enum_variant, reason = "nearly all entries are known jobs")]
 pub enum JobEntry {
     Known(Job),
     Unavailable(UnavailableJobs),
@@ -160,6 +170,18 @@ pub struct Job {
     /// Set if the job has no step yet, and no present server has the memory to train it. It is left out with `progress_of`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shortage: Option<Box<MemoryShortage>>,
+    /// The job that this one resumes. `steps`, `of` and the evaluations count only this job's own steps.
+    #[serde(default)]
+    pub resumes: Option<Resumed>,
+    /// The node at which it was submitted; null if a node of a release before 0.6.0 took part.
+    #[serde(default)]
+    pub submitted_by: Option<NodeId>,
+    /// The node at which somebody stopped it.
+    #[serde(default)]
+    pub stopped_by: Option<NodeId>,
+    /// Whether its model was dropped.
+    #[serde(default)]
+    pub dropped: bool,
 }
 
 impl Job {
@@ -184,6 +206,10 @@ impl Job {
             groups_per_step: job.settings.as_ref().map(|settings| settings.groups_per_step),
             script: job.settings.as_ref().and_then(|settings| settings.script.clone()),
             shortage: None,
+            resumes: job.settings.as_ref().and_then(|settings| settings.resumes.clone()),
+            submitted_by: job.settings.as_ref().and_then(|settings| settings.submitted_by),
+            stopped_by: job.settings.as_ref().and_then(|settings| settings.stopped_by),
+            dropped: false,
         }
     }
 }
@@ -206,6 +232,20 @@ pub struct UnavailableJobs {
 pub struct JobStopped {
     pub job: JobId,
     pub end: JobEnd,
+}
+
+/// How a job is resumed.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct ResumeRequest {
+    /// The number of further steps. The default completes the job's schedule.
+    pub steps: Option<u64>,
+    /// The name of a new model on which training goes on. Without it, a running job is stopped first.
+    pub fork: Option<ModelName>,
+    /// The version from which training goes on: a number, a pin, `best` or `peak`. The default is the job's newest.
+    pub from: Option<String>,
+    /// The keys of a job file that change. All others keep their stored values.
+    pub set: Map<String, Value>,
 }
 
 /// The range of steps to list.
@@ -276,6 +316,9 @@ pub struct Submission {
     /// The `prompt` of each task goes to the model as it is, so the node checks that it can.
     #[serde(default)]
     pub check_prompts: bool,
+    /// Set if the job resumes its model's last one. It has the keys that the job file names, which replace the stored ones.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume: Option<Map<String, Value>>,
 }
 
 /// The place of a model's weights, or of an adapter.
@@ -304,6 +347,7 @@ impl Submission {
             model_parts: Vec::new(),
             teacher_parts: Vec::new(),
             check_prompts: false,
+            resume: None,
         }
     }
 }
@@ -359,8 +403,8 @@ pub struct ModelSource {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub quantize: Option<Quantization>,
     /// Settings that replace those of the model's image processor when it is imported, such as `size`.
-    #[serde(default, skip_serializing_if = "serde_json::Map::is_empty")]
-    pub image_processor: serde_json::Map<String, Value>,
+    #[serde(default, skip_serializing_if = "Map::is_empty")]
+    pub image_processor: Map<String, Value>,
 }
 
 /// A format of quantized weights.
@@ -396,15 +440,7 @@ impl ModelSource {
     /// A model by its name.
     #[must_use]
     pub fn named(name: ModelName) -> Self {
-        Self {
-            name,
-            path: None,
-            from: None,
-            adapter: None,
-            hub: None,
-            quantize: None,
-            image_processor: serde_json::Map::new(),
-        }
+        Self { name, path: None, from: None, adapter: None, hub: None, quantize: None, image_processor: Map::new() }
     }
 }
 
@@ -441,6 +477,9 @@ pub struct SubmitReport {
     /// The supervised job that runs first, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_start: Option<WarmStartReport>,
+    /// The job that it resumes.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resumes: Option<Resumed>,
 }
 
 /// A warm start that was submitted.
@@ -452,6 +491,14 @@ pub struct WarmStartReport {
 }
 
 impl SubmitReport {
+    /// The notes and the warnings, each after a line break.
+    #[must_use]
+    pub fn remarks(&self) -> String {
+        let warnings: String = self.warnings.iter().flat_map(|warning| ["\nwarning: ", warning]).collect();
+        let notes: String = self.notes.iter().flat_map(|note| ["\nnote: ", note]).collect();
+        crate::terminal::plain(&(notes + &warnings))
+    }
+
     /// The report for people, who know the file that they submitted.
     #[must_use]
     pub fn text(&self, submitted: &Submission) -> String {
@@ -469,9 +516,7 @@ impl SubmitReport {
         let rate = self.learning_rate.map(|rate| {
             format!("\nlearning rate {rate:e}, by the model's size: `trainer.learning_rate` is left to the node")
         });
-        let warnings: String = self.warnings.iter().flat_map(|warning| ["\nwarning: ", warning]).collect();
-        let notes: String = self.notes.iter().flat_map(|note| ["\nnote: ", note]).collect();
-        let remarks = crate::terminal::plain(&(notes + &warnings));
+        let remarks = self.remarks();
         let hub = source.hub.as_ref().filter(|_| self.created);
         let hub = hub.map(|hub| format!(", from {} at commit {}", hub.repository, hub.revision)).unwrap_or_default();
         let first = self.warm_start.as_ref().map(|WarmStartReport { job, steps, learning_rate }| {

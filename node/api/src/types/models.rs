@@ -4,6 +4,7 @@ use crate::terminal::plain;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
+use starling_protocol::checkpoint::CheckpointKind;
 use starling_protocol::deployment::DeploymentsReport;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
@@ -118,6 +119,16 @@ pub struct Replica {
     /// What a meeting with another branch is waiting for on this node.
     #[serde(default)]
     pub meeting: Option<String>,
+    /// The versions that are kept without a pin, besides the newest ones.
+    #[serde(default)]
+    pub checkpoints: Vec<KeptVersion>,
+}
+
+/// A version that is kept so that training can go back to it.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct KeptVersion {
+    pub version: PolicyVersion,
+    pub kind: CheckpointKind,
 }
 
 /// A version of a branch that did not go on. It is kept until an owner deletes it.
@@ -172,6 +183,11 @@ impl ModelView {
             pins: status.pins.iter().map(|(name, pin)| (name.clone(), pin.version)).collect(),
             set_aside: SetAsideVersion::list(&status.set_aside),
             meeting: status.meeting,
+            checkpoints: status
+                .checkpoints
+                .iter()
+                .map(|(kind, kept)| KeptVersion { version: kept.version, kind: *kind })
+                .collect(),
         });
         Self { model, member, version, term, leader, volunteers, excluded_calls, replica }
     }

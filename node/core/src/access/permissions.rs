@@ -140,8 +140,16 @@ impl Request {
             Self::Scoring(ScoringCall::Score { model, .. }) => (Action::Score, Some(model)),
             Self::Scoring(ScoringCall::ExpandImage { model, .. }) => (Action::Generate, Some(model)),
             Self::Models(ModelsCall::List | ModelsCall::Roster(_)) => (Action::ListModels, None),
-            Self::Models(ModelsCall::Steps { model, .. } | ModelsCall::Job { model, .. }) => {
-                (Action::ReadHistory, Some(model))
+            Self::Models(
+                ModelsCall::Steps { model, .. }
+                | ModelsCall::Job { model, .. }
+                | ModelsCall::Jobs(model)
+                | ModelsCall::Episodes { model, .. }
+                | ModelsCall::ResumePoint { model, .. },
+            ) => (Action::ReadHistory, Some(model)),
+            // A copy gives its creator the original's weights.
+            Self::Models(ModelsCall::Create(seed)) => {
+                (Action::CreateModel, seed.copy_of.as_ref().or(Some(&seed.model)))
             }
             Self::Models(ModelsCall::Trained(_)) => (Action::AskTrained, None),
             Self::Models(ModelsCall::Credit { model, .. }) => (Action::AskCredit, Some(model)),
@@ -172,7 +180,7 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::ModelCreated { .. } => Action::CreateModel,
             // I13: whoever submits a job names who deploys programs to all clients.
             ControlEntry::JobSubmitted { .. } => Action::SubmitJob,
-            ControlEntry::JobEnded { .. } => Action::EndJob,
+            ControlEntry::JobEnded { .. } | ControlEntry::StopRecorded { .. } => Action::EndJob,
             ControlEntry::AgentOrdered(_) => Action::DeployAgent,
             ControlEntry::ModelMoved { .. } => Action::MoveModel,
             ControlEntry::ModelDropped => Action::DropModel,
@@ -186,6 +194,7 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::StepCommitted(_)
             | ControlEntry::EvaluationCompleted(_)
             | ControlEntry::OptimizerStateKept { .. }
+            | ControlEntry::CheckpointKept { .. }
             | ControlEntry::JobFailed { .. }
             | ControlEntry::BranchMerged(_)
             | ControlEntry::AgentWithdrawn { .. }

@@ -17,6 +17,8 @@ use starling_protocol::{NodeId, PolicyVersion};
 pub(super) enum TermError {
     #[error("this node is paused")]
     Paused,
+    #[error("an earlier job needs the trainer's memory")]
+    Displaced,
     #[error("another term began")]
     Superseded,
     #[error("{} was asked to lead instead", .to.short())]

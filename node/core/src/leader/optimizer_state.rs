@@ -3,7 +3,8 @@
 //!
 //! One copy is on its way at a time, and the next is made of the first step after it that is due. So the newest whole
 //! copy is behind by the steps between two copies and by those that were made meanwhile, [`BEHIND_MAX`] at most.
-//! A paced job never waits, and makes copies as often as their cost allows. A planned handover makes a last copy.
+//! A paced job never waits, and makes copies as often as their cost allows. Training waits only for the copies at a
+//! planned handover, at a checkpoint of `keep_every`, and at the end of a job.
 
 use super::Leader;
 use super::errors::TermError;
@@ -38,12 +39,15 @@ const STATE_PER_WEIGHTS: u32 = 6;
 /// The longest time for which a handover waits for the last copy. Nothing trains meanwhile.
 const LAST_COPY_LIMIT: Duration = Duration::from_secs(120);
 
+/// The longest time for which a checkpoint or the end of a job waits for its copy.
+pub(super) const SAVE_LIMIT: Duration = Duration::from_secs(600);
+
 /// The state of a leader's copies.
 #[derive(Debug, Default)]
 pub(super) struct Copying {
     is_on: AtomicBool,
     task: Mutex<Option<Task<()>>>,
-    /// Locked during the last copy of a term.
+    /// Locked during a copy that training waits for.
     pub(super) last: tokio::sync::Mutex<()>,
     /// The time before which a paced job makes no copy.
     not_before: Mutex<Option<(JobId, Instant)>>,
@@ -141,25 +145,42 @@ impl Leader {
     /// Ends the `trainer`, which stands at the committed version, and copies its state for the `next` leader.
     pub(super) async fn copy_last_state(&self, term: Term, state: &ModelState, trainer: LoadedTrainer, next: NodeId) {
         let _last = self.copying.last.lock().await;
-        let (model, version) = (&self.model, state.version);
-        if self.usual_publishing().is_some_and(|usual| usual * STATE_PER_WEIGHTS > LAST_COPY_LIMIT) {
-            return tracing::warn!(%model, %version, "the optimizer's state would take too long to hand over");
-        }
         self.doing("copying the optimizer's state for the next leader");
+        let written = async move { self.write_state(&trainer).await };
+        self.copy_now((term, state), written, Some(next), LAST_COPY_LIMIT).await;
+    }
+
+    pub(super) async fn write_state(&self, loaded: &LoadedTrainer) -> Result<FilesWriter, TermError> {
+        until_written(loaded.trainer.save(Saved::OptimizerState, self.context.services.blobs.writer())).await
+    }
+
+    /// Copies the `written` state as that of the committed version, unless that takes longer than `limit`.
+    pub(super) async fn copy_now(
+        &self,
+        (term, state): (Term, &ModelState),
+        written: impl Future<Output = Result<FilesWriter, TermError>>,
+        next_leader: Option<NodeId>,
+        limit: Duration,
+    ) {
+        let (model, version) = (&self.model, state.version);
+        if self.usual_publishing().is_some_and(|usual| usual * STATE_PER_WEIGHTS > limit) {
+            return tracing::warn!(%model, %version, ?limit, "the optimizer's state would take too long to copy");
+        }
         // An earlier copy would only compete for the uplink.
         drop(self.copying.task.lock().take());
-        let copied = async move {
-            let written =
-                until_written(trainer.trainer.save(Saved::OptimizerState, self.context.services.blobs.writer()))
-                    .await?;
-            drop(trainer);
-            copy(self, (term, version), written, state.layout, Some(next)).await
-        };
-        match timeout(LAST_COPY_LIMIT, copied).await {
+        let copied = async { copy(self, (term, version), written.await?, state.layout, next_leader).await };
+        match timeout(limit, Box::pin(copied)).await {
             Ok(Ok(())) => {}
             Ok(Err(why)) => tracing::warn!(%model, %version, %why, "the optimizer's state was not kept"),
-            Err(_late) => tracing::warn!(%model, %version, "the optimizer's state took too long to hand over"),
+            Err(_late) => tracing::warn!(%model, %version, ?limit, "the optimizer's state took too long to copy"),
         }
+    }
+
+    /// Whether the state of the current version is being saved, or will be because its job has just been stopped.
+    pub(crate) fn is_saving(&self, state: &ModelState) -> bool {
+        let led = self.with_ledger(|ledger| ledger.job().job);
+        let is_stopped = state.jobs.iter().any(|job| Some(job.job) == led && job.end.is_some());
+        is_stopped || self.copying.last.try_lock().is_err()
     }
 }
 
@@ -210,6 +231,7 @@ mod tests {
         let mut state = ModelState::default();
         let spec = JobSpec { optimizer_state_every: every, ..job(ModelName::new("m").unwrap()) };
         let created = ControlEntry::ModelCreated {
+            fork: None,
             model: spec.model.clone(),
             weights: Manifest::of(b"weights"),
             files: Default::default(),

@@ -3,22 +3,31 @@
 use crate::error::AdminError;
 use crate::node::Node;
 use crate::submission::capacity;
-use futures::future::join_all;
+use futures::{StreamExt, stream};
 use starling_api::points::Point;
 use starling_api::step_notices::{alarm, warnings};
 use starling_api::types::jobs::{Job, JobEntry, JobList, JobsQuery, StepList, StepsQuery, UnavailableJobs};
 use starling_protocol::status::JobStatus;
-use starling_protocol::{ModelName, PolicyVersion};
+use starling_protocol::wire::ModelAnnouncement;
+use starling_protocol::{JobId, ModelName, PolicyVersion};
+use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
 /// Most groups that are asked at once.
-const ASKED_MAX: usize = 8;
+const ASKED_MAX: usize = 32;
+/// Servers that do not respond hold up a list for this long, however many models they have.
+const LISTED_WITHIN: Duration = Duration::from_secs(15);
 
 /// `GET /jobs`.
 pub(super) async fn query(node: &Node, query: JobsQuery) -> JobList {
     match query.progress_of {
         Some(model) => node.job_progress.of(&node.core, &model).await,
         None => {
-            let mut all = list(node).await;
+            let mut models = node.core.models().reported();
+            models.retain(|it| {
+                (query.dropped || !it.dropped) && query.model.as_ref().is_none_or(|model| *model == it.model)
+            });
+            let mut all = list_of(node, models).await;
             for entry in &mut all.jobs {
                 if let JobEntry::Known(job) = entry {
                     job.shortage = capacity::shortage_of_job(&node.core, job).await.map(Box::new);
@@ -32,35 +41,40 @@ pub(super) async fn query(node: &Node, query: JobsQuery) -> JobList {
 /// The jobs of all models. Where no member of the model's group tells them, the
 /// running one without a name, and why.
 pub(crate) async fn list(node: &Node) -> JobList {
-    let (core, mut all, mut elsewhere) = (&node.core, Vec::new(), Vec::new());
-    for announced in core.models().list() {
-        match core.groups().state(&announced.model) {
-            Some(state) => {
-                let state = state.get();
-                all.extend(
-                    state.jobs.iter().map(|job| JobEntry::Known(Job::new(&announced.model, &JobStatus::from(job)))),
-                );
-            }
-            None => elsewhere.push(announced),
+    list_of(node, node.core.models().list()).await
+}
+
+/// The job with this id, even if its model was dropped.
+pub(crate) async fn find(node: &Node, id: JobId) -> Result<Job, AdminError> {
+    let all = list_of(node, node.core.models().reported()).await;
+    let found = all.known().find(|job| job.job == id).cloned();
+    found.ok_or_else(|| AdminError::missing(format!("no server that responds knows job {id}")))
+}
+
+async fn list_of(node: &Node, mut models: Vec<ModelAnnouncement>) -> JobList {
+    // Running jobs are asked for first, in case the time runs out.
+    models.sort_by_key(|it| node.core.groups().state(&it.model).is_none() && it.running_job.is_none());
+    let deadline = Instant::now() + LISTED_WITHIN;
+    let entries = stream::iter(models).map(|announced| entries_of(node, announced, deadline));
+    JobList { jobs: entries.buffered(ASKED_MAX).concat().await }
+}
+
+async fn entries_of(node: &Node, announced: ModelAnnouncement, deadline: Instant) -> Vec<JobEntry> {
+    let ModelAnnouncement { model, running_job, version, dropped, .. } = announced;
+    let core = &node.core;
+    let jobs = async {
+        match core.groups().state(&model) {
+            Some(state) => Ok(state.get().jobs.iter().map(JobStatus::from).collect()),
+            None if dropped => core.jobs_of(&model).await.map_err(|error| error.to_string()),
+            None => core.status_at_group(&model).await.map(|status| status.jobs).map_err(|error| error.to_string()),
+        }
+    };
+    match timeout_at(deadline, jobs).await.unwrap_or_else(|_late| Err("its servers did not respond in time".into())) {
+        Ok(jobs) => jobs.iter().map(|job| JobEntry::Known(Job { dropped, ..Job::new(&model, job) })).collect(),
+        Err(error) => {
+            vec![JobEntry::Unavailable(UnavailableJobs { model, job: running_job, version, member: false, error })]
         }
     }
-    elsewhere.sort_by_key(|announced| announced.running_job.is_none());
-    let asked = elsewhere.iter().take(ASKED_MAX).map(|announced| core.status_at_group(&announced.model));
-    let mut reported = join_all(asked).await.into_iter();
-    for announced in &elsewhere {
-        let model = &announced.model;
-        let error = match reported.next() {
-            Some(Ok(status)) => {
-                all.extend(status.jobs.iter().map(|job| JobEntry::Known(Job::new(model, job))));
-                continue;
-            }
-            Some(Err(error)) => error.to_string(),
-            None => format!("{ASKED_MAX} other models were asked for"),
-        };
-        let (model, job, version) = (model.clone(), announced.running_job, announced.version);
-        all.push(JobEntry::Unavailable(UnavailableJobs { model, job, version, member: false, error }));
-    }
-    JobList { jobs: all }
 }
 
 /// `GET /steps/MODEL`.

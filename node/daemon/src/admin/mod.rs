@@ -18,7 +18,7 @@ mod store;
 mod thanks;
 mod tickets;
 mod trained;
-mod versions;
+pub(crate) mod versions;
 
 pub(crate) use agents::list as list_agents;
 pub(crate) use router::Routes;
@@ -59,6 +59,7 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::PREVIEW_JOB, |node, (), request| submission::preview(node, request))
         .add(routes::STORE_TASK_CHUNK, |node, (), chunk| task_sets::store_chunk(node, chunk))
         .add(routes::STOP_JOB, |node, job, ()| submission::stop(node, job))
+        .add(routes::RESUME_JOB, |node, job, request| to_the_end(Box::pin(submission::resume(node, job, request))))
         .add(routes::STEPS, jobs::steps)
         .add(routes::MODELS, async |node, (), ()| Ok(models::list(&node)))
         .add(routes::MODEL, async |node, model, query| Ok(models::details(&node, model, &query).await))

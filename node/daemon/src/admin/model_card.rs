@@ -55,6 +55,10 @@ impl Card<'_> {
         }
         for (job, steps) in jobs {
             lines.push(format!("\n## Job {}\n", plain(&job.name)));
+            if let Some(resumed) = job.settings.as_ref().and_then(|settings| settings.resumes.as_ref()) {
+                let (model, steps) = (plain(resumed.model.as_str()), resumed.steps);
+                lines.push(format!("It resumed the training of {model} after step {steps}.\n"));
+            }
             lines.extend(settings(job, steps));
             lines.extend(self.scores(job));
         }

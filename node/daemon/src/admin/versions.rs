@@ -1,14 +1,16 @@
 //! A committed version by its number or by the name of its pin, and what keeps one: pins and copies.
 
 use crate::error::AdminError;
-use crate::serving::model_files;
 use starling_compute::ModelWeights;
 use starling_core::NodeCore;
 use starling_core::blobs::BlobError;
 use starling_core::maintenance::MaintenanceConfig;
+use starling_core::node::CreateModelError;
+use starling_protocol::checkpoint::{CheckpointKind, PEAK};
 use starling_protocol::control::ControlEntry;
-use starling_protocol::manifest::{DeltaManifest, Manifest};
+use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
 use starling_protocol::pin::{self, PinnedVersion};
+use starling_protocol::resume::{ModelSeed, ResumePoint};
 use starling_protocol::set_aside::SetAside;
 use starling_protocol::status::ModelStatus;
 use starling_protocol::{ModelName, PolicyVersion};
@@ -16,12 +18,12 @@ use starling_storage::steps;
 use std::sync::Arc;
 
 /// A committed version of a model, and the way to its weights.
-pub(super) struct Version<'a> {
+pub(crate) struct Version<'a> {
     pub(super) core: &'a NodeCore,
-    pub(super) model: &'a ModelName,
-    pub(super) status: ModelStatus,
-    pub(super) version: PolicyVersion,
-    pub(super) weights: Manifest,
+    pub(crate) model: &'a ModelName,
+    pub(crate) status: ModelStatus,
+    pub(crate) version: PolicyVersion,
+    pub(crate) weights: Manifest,
     pub(super) delta: Option<DeltaManifest>,
 }
 
@@ -33,19 +35,30 @@ impl<'a> Version<'a> {
         model: &'a ModelName,
         name: Option<&str>,
     ) -> Result<Self, AdminError> {
-        let mut newest = Self::newest(core, model).await?;
+        let newest = Self::newest(core, model).await?;
         let Some(name) = name else { return Ok(newest) };
-        if let Some((_, pin)) = newest.status.pins.get(name) {
+        newest.choose(name)
+    }
+
+    /// Goes from the newest version to the one that `name` means.
+    pub(crate) fn choose(mut self, name: &str) -> Result<Self, AdminError> {
+        if let Some((_, pin)) = self.status.pins.get(name) {
             let pin = pin.clone();
-            return Ok(newest.pinned(pin));
+            return Ok(self.pinned(pin));
         }
-        if let Some(pin) = newest.set_aside(name).map(SetAside::as_pin) {
+        if let Some(pin) = self.set_aside(name).map(SetAside::as_pin) {
             // A model card must not give it the steps and scores of the branch that went on.
-            newest.status.jobs.clear();
-            return Ok(newest.pinned(pin));
+            self.status.jobs.clear();
+            return Ok(self.pinned(pin));
+        }
+        let kept = |wanted| self.status.checkpoints.iter().find(|(kind, _)| *kind == wanted).map(|(_, it)| it.clone());
+        // In a job's first ten steps, its first weights are the only candidate.
+        let peak = kept(CheckpointKind::Peak).or_else(|| kept(CheckpointKind::Recent));
+        if let Some(peak) = peak.filter(|_| name == PEAK) {
+            return Ok(self.pinned(peak));
         }
         let is_number = name.rsplit('.').next().is_some_and(|number| number.parse::<u64>().is_ok());
-        if is_number { newest.at(name) } else { Err(newest.no_pin(name)) }
+        if is_number { self.at(name) } else { Err(self.no_pin(name)) }
     }
 
     /// The version and its weights come from one status, so a step that commits meanwhile cannot mislabel them.
@@ -56,6 +69,10 @@ impl<'a> Version<'a> {
             core.models().get(model).ok_or_else(unknown)?;
             status = core.status_at_group(model).await.map_err(AdminError::failed)?;
         }
+        Self::newest_in(core, model, status)
+    }
+
+    pub(crate) fn newest_in(core: &'a NodeCore, model: &'a ModelName, status: ModelStatus) -> Result<Self, AdminError> {
         let (version, weights) = (status.version.zip(status.weights.clone()))
             .ok_or_else(|| AdminError::failed(format!("model {model} has no weights yet")))?;
         Ok(Self { core, model, version, weights, delta: status.weights_delta.clone(), status })
@@ -73,7 +90,13 @@ impl<'a> Version<'a> {
         let (model, newest) = (self.model, self.version);
         let pins = self.status.pins.iter().map(|(name, _)| name.clone());
         let pins: Vec<_> = pins.chain(self.status.set_aside.iter().map(SetAside::name)).collect();
-        let hint = if name == pin::BEST { "; a job pins its best version if it has `evaluate`" } else { "" };
+        let hint = match name {
+            pin::BEST => "; a job pins its best version if it has `evaluate`",
+            PEAK => {
+                "; a job with rewards keeps its peak, unless it has `keep_every = 0` or a server runs a release before 0.6.0"
+            }
+            _ => "",
+        };
         AdminError::bad(format!(
             "version: expected a version of {model} up to {newest}, or one of its pins {pins:?}, got {name:?}{hint}"
         ))
@@ -92,24 +115,36 @@ impl<'a> Version<'a> {
         if version == newest {
             return Ok(self);
         }
-        let pin = self.status.pins.iter().find(|(_, pin)| pin.version == version).map(|(_, pin)| pin.clone());
+        let pin = self.kept().find(|pin| pin.version == version).cloned();
         if let Some(pin) = pin {
             return Ok(self.pinned(pin));
         }
         if version.steps() == 0 {
             return Err(AdminError::missing(format!(
-                "version 0 of {model} is the model that you imported, and cannot be exported after a step; `--base` \
-                 exports the weights that the newest job started from"
+                "version 0 of {model} is the model that you imported, and is no longer kept; the nearest kept version is {}",
+                self.nearest_kept(version)
             )));
         }
         let step = steps::step(&**self.core.store(), model, version).map_err(AdminError::failed)?;
         let step = step.ok_or_else(|| {
             AdminError::missing(format!(
-                "this node does not store the step that made version {version} of {model}: export it on a server that \
-                 took part in that step"
+                "this node does not store the step that made version {version} of {model}: ask a server that \
+                 took part in that step; the nearest kept version is {}",
+                self.nearest_kept(version)
             ))
         })?;
         Ok(Self { version, weights: step.weights, delta: step.weights_delta, ..self })
+    }
+
+    fn kept(&self) -> impl Iterator<Item = &PinnedVersion> {
+        self.status.pins.iter().map(|(_, pin)| pin).chain(self.status.checkpoints.iter().map(|(_, kept)| kept))
+    }
+
+    fn nearest_kept(&self, to: PolicyVersion) -> PolicyVersion {
+        let newest = self.status.version.unwrap_or_default();
+        let last = (0..=MaintenanceConfig::default().versions_kept).filter(|back| *back < newest.steps());
+        let last = last.map(|back| self.status.lineage.back(newest, back));
+        nearest(self.kept().map(|pin| pin.version).chain(last), to).unwrap_or(newest)
     }
 
     /// Its weights, fetched from wherever the mesh has them.
@@ -148,17 +183,38 @@ impl<'a> Version<'a> {
         Ok((ControlEntry::VersionPinned { name: name.clone(), pin: None }, pin.version))
     }
 
-    /// Creates the model `name` with these weights. Both models name the same files, unless adapters have to be merged.
-    pub(super) async fn copy(&self, core: &Arc<NodeCore>, name: &ModelName) -> Result<(), AdminError> {
+    /// Creates the model `name` with these weights. Both models name the same files, and the copy can resume their training.
+    /// Adapters are merged only if they cannot be resumed.
+    pub(crate) async fn copy(&self, core: &Arc<NodeCore>, name: &ModelName) -> Result<(), AdminError> {
         core.check_new_model(name).await.map_err(AdminError::conflict)?;
-        let sources = core.models().sources_of(self.model);
-        let weights = core.blobs().open_merged(&self.weights, self.delta.as_ref(), &sources).await;
-        let weights = weights.map_err(|e| self.unavailable(&e))?;
-        let files = model_files::fetch(core, self.model).await.map_err(AdminError::failed)?;
-        core.create_model(name, weights.manifest.clone(), files).await.map_err(AdminError::failed)
+        let mut fork = None;
+        if core.older_members(self.model).is_empty() && self.status.lineage.contains(self.version) {
+            fork = core.resume_point(self.model, self.version).await.map_err(AdminError::failed)?;
+            fork.take_if(|point| !self.can_fork(point));
+        }
+        let mut merged = None;
+        if let Some(point) = &mut fork {
+            point.adapters = self.delta.clone().filter(|_| self.weights.content == Content::Adapted);
+        } else if self.delta.is_some() {
+            let sources = core.models().sources_of(self.model);
+            let opened = core.blobs().open_merged(&self.weights, self.delta.as_ref(), &sources).await;
+            merged = Some(opened.map_err(|e| self.unavailable(&e))?);
+        }
+        let weights = merged.as_ref().map_or(&self.weights, |files| &files.manifest).clone();
+        let files = self.status.files.clone();
+        let seed = ModelSeed { model: name.clone(), weights, files, copy_of: Some(self.model.clone()), fork };
+        core.create_from(seed).await.map_err(|error| match error {
+            CreateModelError::Blob(error) => self.unavailable(&error),
+            other => AdminError::failed(other),
+        })
     }
 
-    pub(super) fn is_newest(&self) -> bool {
+    /// Whether a copy can resume from `point`. The layout of release 0.2.0 names only merged weights.
+    pub(crate) fn can_fork(&self, point: &ResumePoint) -> bool {
+        self.weights.content == Content::Adapted || point.source.spec.trainer.lora.is_none()
+    }
+
+    pub(crate) fn is_newest(&self) -> bool {
         self.status.version == Some(self.version)
     }
 
@@ -170,7 +226,20 @@ impl<'a> Version<'a> {
         let kept = MaintenanceConfig::default().versions_kept;
         AdminError::missing(format!(
             "the weights of version {version} of {model} are gone: no node that responds stores them. Nodes keep the \
-             newest version, which is {newest}, the {kept} versions before it, and those that are pinned"
+             newest version, which is {newest}, the {kept} versions before it, and those that are pinned. The nearest kept \
+             version is {}",
+            self.nearest_kept(version)
         ))
     }
+}
+
+/// The nearest other version that is kept with an optimizer state.
+pub(crate) fn nearest_with_state(status: &ModelStatus, to: PolicyVersion) -> Option<PolicyVersion> {
+    let periodic = status.checkpoints.iter().filter(|(kind, _)| *kind == CheckpointKind::Periodic);
+    let newest = status.version.filter(|_| status.optimizer_state.is_some());
+    nearest(periodic.map(|(_, kept)| kept.version).chain(newest), to)
+}
+
+fn nearest(versions: impl Iterator<Item = PolicyVersion>, to: PolicyVersion) -> Option<PolicyVersion> {
+    versions.filter(|version| *version != to).min_by_key(|version| version.steps().abs_diff(to.steps()))
 }

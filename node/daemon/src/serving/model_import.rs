@@ -15,7 +15,6 @@ use starling_checkpoint::{
 };
 use starling_compute::WeightFiles;
 use starling_core::NodeCore;
-use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
 use starling_protocol::ModelName;
 use starling_protocol::manifest::Layout;
@@ -73,12 +72,12 @@ impl NewModel {
         path: &Path,
         quantize: Option<Quantization>,
     ) -> Result<Self, ImportError> {
-        let (from, has_other_engine) = (path.to_owned(), core.hosting().capabilities().takes_other_architectures);
+        // A client leaves it to the servers to say what their engines take.
+        let has_other_engine = !core.has(Role::Server) || core.hosting().capabilities().takes_other_architectures;
+        let from = path.to_owned();
         let import = blocking(move || inspect(&from, has_other_engine, quantize)).await.map_err(ImportError::failed)?;
         let import = Arc::new(import.map_err(|e| ImportError::refused(path, e))?);
-        if !core.has(Role::Server) {
-            return Err(ImportError::failed(CreateModelError::NotAServer));
-        }
+        core.creating_server(None).map_err(ImportError::failed)?;
         // Former releases cannot compute an unknown architecture or a 4-bit base in any layout.
         let layout =
             || if import.config().is_ok() && !import.is_int4() { core.layout_for_new_model() } else { Layout::Files };
@@ -104,7 +103,7 @@ impl NewModel {
         let len_bytes = import.len_bytes(form).map_err(|e| ImportError::refused(path, e))?;
         let small_files = import.small_files(form);
         let is_served = import.config().is_ok() || core.hosting().capabilities().takes_other_architectures;
-        if let Some(config) = small_files.get("config.json").filter(|_| is_served) {
+        if let Some(config) = small_files.get("config.json").filter(|_| is_served && core.has(Role::Server)) {
             let fits = core.hosting().check_fit(model, config, len_bytes).context("this server cannot serve the model");
             fits.map_err(|e| ImportError::refused(path, e))?;
         }

@@ -199,8 +199,7 @@ pub(crate) fn loading(core: &NodeCore) -> Vec<Loading> {
         if core.hosting().why_unfit(&model).is_some() {
             continue;
         }
-        let is_mine = state.servers.is_empty() || state.servers.contains(&core.node());
-        let waits = serves && is_mine && !state.dropped && !served.iter().any(|hosted| hosted.model == model);
+        let waits = serves && core.hosting().is_admitted(&model) && !served.iter().any(|hosted| hosted.model == model);
         let mut is_fetched = false;
         for f in fetched.iter().filter(|f| waits || f.elapsed >= LONG) {
             let Some(part) = part_of_model(&state, f.hash) else { continue };

@@ -14,7 +14,6 @@ use starling_api::types::jobs::{ModelOrigin, ModelSource, SourcePart, Submission
 use starling_checkpoint::processor;
 use starling_checkpoint::{Import, companions, int4, lora};
 use starling_core::NodeCore;
-use starling_core::node::CreateModelError;
 use starling_core::runtime::blocking;
 use starling_protocol::ModelName;
 use starling_protocol::job::WeightDtype;
@@ -240,18 +239,15 @@ impl<'a> JobModel<'a> {
             return Ok((files, is_gated));
         }
         let Some(hub) = &self.source.hub else { return Ok((files, false)) };
-        if !core.has(Role::Server) {
-            return Err(AdminError::failed(CreateModelError::NotAServer));
-        }
+        core.creating_server(None).map_err(AdminError::failed)?;
         let refused = |why: String| AdminError::bad(format!("{field}: {}: {why}", hub.repository));
         let (mut config, mut len_bytes) = (files.get("config.json").cloned().unwrap_or_default(), hub.len_bytes);
         if self.source.quantize.is_some() {
             (config, len_bytes) = int4::estimate(&config, len_bytes).map_err(|e| refused(e.to_string()))?;
         }
         let config = &config;
-        if matches!(Architecture::of(self.name, config)?, Architecture::Builtin(_))
-            || core.hosting().capabilities().takes_other_architectures
-        {
+        let is_builtin = matches!(Architecture::of(self.name, config)?, Architecture::Builtin(_));
+        if core.has(Role::Server) && (is_builtin || core.hosting().capabilities().takes_other_architectures) {
             let fits = core.hosting().check_fit(self.name, config, len_bytes);
             fits.map_err(|e| refused(format!("this server cannot serve the model: {e}")))?;
         }

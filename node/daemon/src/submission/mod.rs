@@ -7,11 +7,13 @@ mod int4;
 mod job_models;
 mod paths;
 mod requests;
+mod resume;
 mod rows;
 pub(crate) mod task_sets;
 mod teacher;
 mod tokenizer;
 
+pub(crate) use resume::resume;
 pub(crate) use rows::preview;
 
 use crate::error::AdminError;
@@ -20,6 +22,7 @@ use crate::proposal;
 use crate::serving::model_files;
 use architecture::Architecture;
 use job_models::JobModel;
+use resume::Remarks;
 use starling_api::types::jobs::{JobChecked, JobStopped, Submission, SubmitReport, WarmStartReport};
 use starling_core::NodeCore;
 use starling_job::job_file::{learning_rate, supervised_learning_rate};
@@ -30,7 +33,7 @@ use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
 use starling_protocol::roster::Strangers;
-use starling_protocol::wire::{AGENTS_REVISION, MEETING_REVISION};
+use starling_protocol::wire::AGENTS_REVISION;
 use starling_protocol::{JobId, ModelName};
 use std::time::Duration;
 
@@ -45,6 +48,7 @@ const EPISODES_PER_STEP_MAX: u64 = 130_000;
 
 /// `POST /jobs/check`: all that can be said of a job without its models' weights and its tasks.
 pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChecked, AdminError> {
+    Box::pin(resume::resolve(node, s)).await?;
     let mut warnings = refuse_early(node, s).await?;
     warnings.extend(rows::check_template(node, s).await.unwrap_or_default());
     Ok(JobChecked { model: s.spec.model.clone(), warnings, fit: capacity::fit(node, s).await })
@@ -60,13 +64,10 @@ async fn refuse_early(node: &Node, s: &mut Submission) -> Result<Vec<String>, Ad
         if spec.strangers == Strangers::Unsaid {
             spec.strangers = Strangers::Off;
         }
-        spec.validate().map_err(AdminError::bad)?;
+        check_spec(spec)?;
     }
-    let episodes = s.spec.episodes_per_step();
-    if episodes > EPISODES_PER_STEP_MAX {
-        return Err(AdminError::bad(format!(
-            "`groups_per_step` times `group_size`: expected at most {EPISODES_PER_STEP_MAX} episodes, got {episodes}"
-        )));
+    if s.spec.keep_every.is_some() {
+        resume::check_release(&node.core, &s.spec.model, "keep_every")?;
     }
     let is_warm_start = |spec: &JobSpec| spec.supervised && spec.model == s.spec.model && !spec.strangers.may_serve();
     if s.warm_start.as_ref().is_some_and(|stage| !is_warm_start(&stage.spec)) {
@@ -79,12 +80,37 @@ async fn refuse_early(node: &Node, s: &mut Submission) -> Result<Vec<String>, Ad
     job_models::check(node, s).await
 }
 
+fn check_spec(spec: &JobSpec) -> Result<(), AdminError> {
+    spec.validate().map_err(AdminError::bad)?;
+    let episodes = spec.episodes_per_step();
+    if episodes > EPISODES_PER_STEP_MAX {
+        return Err(AdminError::bad(format!(
+            "`groups_per_step` times `group_size`: expected at most {EPISODES_PER_STEP_MAX} episodes, got {episodes}"
+        )));
+    }
+    Ok(())
+}
+
 /// Puts a job into its model's log, behind its warm start; creates the models that the mesh lacks.
 pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitReport, AdminError> {
-    let (core, model, of_models) = (&node.core, s.spec.model.clone(), refuse_early(node, &mut s).await?);
-    let rows::Tokenized { submission: mut s, mut warnings, mut notes } = rows::prepare(node, s).await?;
-    warnings.extend(of_models);
+    let of_resume = Box::pin(resume::resolve(node, &mut s)).await?;
+    let of_models = refuse_early(node, &mut s).await?;
+    let rows::Tokenized { submission: s, mut warnings, mut notes } = rows::prepare(node, s).await?;
+    warnings.extend(of_models.into_iter().chain(of_resume.warnings));
+    notes.extend(of_resume.notes);
     let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
+    Box::pin(submit_prepared(node, s, created, Remarks { notes, warnings })).await
+}
+
+/// Submits a job whose model exists, and whose sets are in this node's store as they will train.
+async fn submit_prepared(
+    node: &Node,
+    mut s: Submission,
+    created: bool,
+    remarks: Remarks,
+) -> Result<SubmitReport, AdminError> {
+    let Remarks { mut notes, mut warnings } = remarks;
+    let (core, model, resumes) = (&node.core, s.spec.model.clone(), s.spec.resumes.clone());
     if let Some(stage) = &mut s.warm_start {
         prepare(core, &mut stage.spec, stage.chooses_learning_rate, &mut warnings).await?;
     }
@@ -99,13 +125,12 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
     if let Some(teacher) = JobModel::teacher(&s) {
         teacher.create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
     }
-    if s.spec.script.is_some() && has_older_voter(core, &model) {
+    if s.spec.script.is_some() && !core.older_members(&model).is_empty() {
         s.spec.script = None;
         s.warm_start.iter_mut().for_each(|stage| stage.spec.script = None);
-        notes.push(format!(
-            "a voter of {model} runs a release before 0.6.0, so the job cannot remember how its episodes are run: give \
-             `attach` all those arguments again"
-        ));
+        notes.push(
+            "a server or witness runs a release before 0.6.0, so the job cannot remember how its episodes are run: give \
+             `attach` all those arguments again".into());
     }
     let mut warm_start = None;
     if let Some(stage) = s.warm_start {
@@ -126,7 +151,7 @@ pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitR
         None => None,
     };
     warnings.extend(capacity_warning.clone());
-    Ok(SubmitReport { job, model, created, learning_rate, warnings, capacity_warning, notes, warm_start })
+    Ok(SubmitReport { job, model, created, learning_rate, warnings, capacity_warning, notes, warm_start, resumes })
 }
 
 /// Whether the model has several invited servers, and neither they nor its voters run a release with the former scheduler.
@@ -137,13 +162,6 @@ fn has_upgraded_pool(core: &NodeCore, model: &ModelName) -> bool {
     let voters = core.models().get(model).map(|announced| announced.voters).unwrap_or_default();
     let is_upgraded = |node: &_| core.membership().of_record(*node, |it| it.revision >= AGENTS_REVISION) == Some(true);
     servers.len() > 1 && servers.iter().chain(&voters).all(is_upgraded)
-}
-
-fn has_older_voter(core: &NodeCore, model: &ModelName) -> bool {
-    let voters = core.models().get(model).map(|announced| announced.voters).unwrap_or_default();
-    voters
-        .into_iter()
-        .any(|voter| core.membership().of_record(voter, |it| it.revision < MEETING_REVISION) == Some(true))
 }
 
 /// Makes the job's sets durable on two nodes, and fills in the settings that depend on its model.
@@ -191,8 +209,9 @@ async fn prepare(
     Ok(())
 }
 
-async fn log(core: &NodeCore, spec: JobSpec) -> Result<JobId, AdminError> {
+async fn log(core: &NodeCore, mut spec: JobSpec) -> Result<JobId, AdminError> {
     let (model, at) = (spec.model.clone(), (core.clock())());
+    spec.submitted_by = core.older_members(&model).is_empty().then(|| core.node());
     let job = spec.id(at.0);
     let entry = ControlEntry::JobSubmitted { job, spec: Box::new(spec), at };
     let accepted = with_leader(|| propose(core, &model, &entry)).await;
@@ -227,16 +246,24 @@ async fn propose(core: &NodeCore, model: &ModelName, entry: &ControlEntry) -> Re
 
 /// `POST /jobs/{job}/stop`.
 pub(crate) async fn stop(node: Node, job: JobId) -> Result<JobStopped, AdminError> {
-    for a in node.core.models().list() {
-        let state = node.core.groups().state(&a.model);
-        let waits = state.is_some_and(|s| s.borrow().jobs.iter().any(|j| j.job == job && j.end.is_none()));
-        if waits || a.running_job == Some(job) {
-            let entry = ControlEntry::JobEnded { job, end: JobEnd::Stopped };
-            proposal::commit(&node.core, &a.model, entry).await.map_err(AdminError::failed)?;
-            return Ok(JobStopped { job, end: JobEnd::Stopped });
-        }
+    let core = &node.core;
+    let model = match core.models().list().into_iter().find(|announced| announced.running_job == Some(job)) {
+        Some(announced) => Some(announced.model),
+        None => crate::admin::jobs::find(&node, job).await.ok().filter(|it| it.end.is_none()).map(|it| it.model),
+    };
+    let model = model.ok_or_else(|| {
+        AdminError::missing(format!("job {job} neither runs nor waits on this mesh, as far as this node knows"))
+    })?;
+    let end = JobEnd::Stopped;
+    proposal::commit(core, &model, ControlEntry::JobEnded { job, end: end.clone() })
+        .await
+        .map_err(AdminError::failed)?;
+    if core.older_members(&model).is_empty()
+        && let Err(error) = proposal::commit(core, &model, ControlEntry::StopRecorded { job, by: core.node() }).await
+    {
+        tracing::warn!(%model, %job, %error, "the job is stopped, but the log does not say by whom");
     }
-    Err(AdminError::missing(format!("job {job} neither runs nor waits on this mesh, as far as this node knows")))
+    Ok(JobStopped { job, end })
 }
 
 #[cfg(test)]
@@ -264,6 +291,7 @@ mod tests {
             capacity_warning: None,
             notes: Vec::new(),
             warm_start: None,
+            resumes: None,
         };
         let there = report(false, None).text(&submitted);
         assert!(there.ends_with("trains toy (already on the mesh)"), "{there}");

@@ -419,3 +419,16 @@ fn a_response_template_that_does_not_fit_is_named() {
         );
     }
 }
+
+#[test]
+fn a_malformed_parameter_never_gives_a_call_with_other_arguments() {
+    let family = Family::own("../templates/xml_lines");
+    for malformed in ["<parameter=\nls -l\n", "<parameter=d: [1, 2]\n", "<parameter=e=\n"] {
+        let first = "<tool_call>\n<function=forecast>\n<parameter=a>\nx\n</parameter>";
+        let completion = format!("{first}\n{malformed}</parameter>\n</function>\n</tool_call>");
+        for piece in [1, 1000] {
+            let parsed = family.parse(&[], &family.format().encode(&completion).unwrap(), &[piece]);
+            assert_eq!(parsed.calls, [], "{completion}");
+        }
+    }
+}

@@ -14,9 +14,13 @@ pub(super) fn is_json(text: &str) -> bool {
 
 /// Reads the job. Its errors name the path of a key, because nobody looks for a line in a generated file.
 pub(super) fn parse(text: &str) -> anyhow::Result<JobFile> {
-    let mut job: Value = serde_json::from_str(text).context("expected a job in JSON, as the file begins with `{`")?;
+    let job: Value = serde_json::from_str(text).context("expected a job in JSON, as the file begins with `{`")?;
     let _: UniqueKeys =
         serde_path_to_error::deserialize(&mut serde_json::Deserializer::from_str(text)).map_err(with_key)?;
+    from_value(job)
+}
+
+pub(super) fn from_value(mut job: Value) -> anyhow::Result<JobFile> {
     remove_nulls(&mut job);
     serde_path_to_error::deserialize(job).map_err(with_key)
 }
@@ -71,7 +75,7 @@ impl<'de> Visitor<'de> for UniqueKeys {
 }
 
 /// A key with the value `null` keeps its default. What goes into requests stays as it is, since a schema may have null.
-fn remove_nulls(value: &mut Value) {
+pub(super) fn remove_nulls(value: &mut Value) {
     match value {
         Value::Object(table) => {
             table.retain(|_, item| !item.is_null());

@@ -151,7 +151,10 @@ impl JobFile {
                 has_rate |= t.learning_rate.is_some();
             }
         }
-        spec.validate()?;
+        // Only the node knows the settings of the job that is resumed.
+        if !self.resume {
+            spec.validate()?;
+        }
         let (model, model_on_hub) = self.model.locate(base, "model")?;
         let teacher = self.teacher.map(|teacher| teacher.0.model.locate(base, "teacher.model"));
         let (teacher, teacher_on_hub) = teacher.transpose()?.unzip();
@@ -162,6 +165,7 @@ impl JobFile {
             model_parts: model_on_hub.named(&model),
             teacher_parts: teacher_on_hub.iter().zip(&teacher).flat_map(|(hub, source)| hub.named(source)).collect(),
             check_prompts: false,
+            resume: self.resume.then_some(self.named),
             model,
             spec,
             files: reader.files,
@@ -187,7 +191,7 @@ impl JobFile {
         self.pool_staleness_max().filter(|_| matches!(self.strangers, StrangersChoice::Checked)).unwrap_or(1)
     }
 
-    fn without_tasks(&self) -> anyhow::Result<JobSpec> {
+    pub(super) fn without_tasks(&self) -> anyhow::Result<JobSpec> {
         let SamplingTable { temperature, top_p, top_k, max_tokens } = self.sampling;
         let (own, t) = (self.model.name(), &self.trainer);
         let roles = self.roles.iter().map(|(name, role)| Ok((name.clone(), role.clone().spec(name, own)?)));
@@ -243,6 +247,9 @@ impl JobFile {
             }),
             datasets: Vec::new(),
             warm_start: None,
+            resumes: None,
+            keep_every: self.keep_every,
+            submitted_by: None,
         })
     }
 }

@@ -79,6 +79,7 @@ impl TranscriptsTable {
             draw_by_difficulty: false,
             episode: Default::default(),
             teacher: None,
+            keep_every: None,
             strangers: Strangers::Off,
             datasets: Vec::new(),
             ..job.clone()

@@ -103,13 +103,17 @@ fn refused(jobs: &JobList) -> anyhow::Result<JobId> {
 }
 
 /// The jobs, and what `choose` finds among them; one that was submitted a moment ago may need another to be known here.
+/// The jobs of dropped models come last, since a new job may have the name of one.
 async fn soon<T>(client: &AdminClient, choose: impl Fn(&JobList) -> Option<T>) -> anyhow::Result<(JobList, Option<T>)> {
     let begun = Instant::now();
     loop {
         let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
         let found = choose(&jobs);
-        if found.is_some() || begun.elapsed() > SUBMITTED_WITHIN {
+        if found.is_some() {
             return Ok((jobs, found));
+        }
+        if begun.elapsed() > SUBMITTED_WITHIN {
+            return Ok((jobs, choose(&client.call(routes::JOBS, JobsQuery::WITH_DROPPED).await?)));
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }

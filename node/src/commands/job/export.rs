@@ -66,6 +66,8 @@ impl Written {
             new.push(Point::of_evaluation(evaluation, step, time));
         }
         new.sort_by_key(|point| point.step);
+        let steps_before = job.resumes.as_ref().map_or(0, |resumed| resumed.steps);
+        new.iter_mut().for_each(|point| point.step += steps_before);
         Ok(new)
     }
 

@@ -39,6 +39,12 @@ pub async fn submit(
     download_models(client, &mut job, show_check).await?;
     let ReadJob { submission, task_sets, .. } = job;
     let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
+    if submission.resume.is_some() && report.resumes.is_none() {
+        client.fetch(routes::STOP_JOB.at(&report.job)).await?;
+        anyhow::bail!(
+            "resume: the running node is older than 0.6.0 and cannot resume, so the job was stopped; restart the node"
+        );
+    }
     let submitted = Submitted { report, task_sets };
     print(json, &submitted, || {
         let sets = submitted.task_sets.iter().map(ToString::to_string);

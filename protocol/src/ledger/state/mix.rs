@@ -50,7 +50,9 @@ impl SetMix {
             return vec![1.0];
         }
         let sets = job.spec.tasks.iter().zip(&self.progress);
-        let weights: Vec<f64> = sets.map(|(set, at)| set.weight.at(step, job.spec.steps, at.success)).collect();
+        let step = job.spec.steps_before().saturating_add(step);
+        let weights: Vec<f64> =
+            sets.map(|(set, at)| set.weight.at(step, job.spec.planned_steps(), at.success)).collect();
         let unless_suspended = |(set, weight): (usize, &f64)| if self.is_suspended(set) { 0.0 } else { *weight };
         let active: Vec<f64> = weights.iter().enumerate().map(unless_suspended).collect();
         shares(if active.iter().any(|weight| *weight > 0.0) { &active } else { &weights })

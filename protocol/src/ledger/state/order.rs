@@ -23,7 +23,7 @@ fn order_seed(spec: &JobSpec, set: usize) -> u64 {
 
 /// Lets a new job continue the order of an earlier one. Each set of `job` starts at the first untrained position of the
 /// newest among the model's `jobs` that trained on the same tasks in the same order. A job that has committed a step is
-/// returned unchanged, because its steps have logged its positions.
+/// returned unchanged, because its steps have logged its positions, and so is one that has taken them over.
 #[must_use]
 pub fn continuing(mut job: JobState, jobs: &[JobState]) -> JobState {
     let start = |set: usize| {
@@ -37,7 +37,7 @@ pub fn continuing(mut job: JobState, jobs: &[JobState]) -> JobState {
             open.or(earlier.sets.get(same).map(|progress| progress.opened))
         })
     };
-    if job.steps == 0 {
+    if job.steps == 0 && job.sets.iter().all(|set| set.opened == 0) {
         let count = job.spec.tasks.len();
         let sets = (0..count).map(|set| SetProgress { opened: start(set).unwrap_or(0), ..SetProgress::default() });
         job.sets = with_untrained(sets.collect(), &vec![BTreeSet::new(); count]);

@@ -112,6 +112,7 @@ impl JobRun<'_> {
         }
         context.hosting.note_step(&self.leader.model);
         self.base_is_new = false;
+        self.may_lack_checkpoint = true;
         self.state_has_changed |= stepped.report.changed;
         if let Some(loaded) = &mut self.trainer {
             loaded.base.take_if(|_| !published.has_adapters);

@@ -2,6 +2,7 @@
 
 mod commit;
 mod failure;
+mod keeping;
 mod progress;
 mod replay;
 mod warnings;
@@ -19,7 +20,7 @@ use super::source::{self, BatchSource, PreparedSamples};
 use super::token_scores::Scorer;
 use super::volunteers::Unproven;
 use super::{BEAT, Leader, OpenJob, partners, words};
-use crate::consensus::{Occasion, ProposeError};
+use crate::consensus::Occasion;
 use crate::hosting::TrainingGuard;
 use crate::runtime::{NodeScope, Stopped};
 use crate::task::Task;
@@ -30,7 +31,7 @@ use parking_lot::Mutex;
 use replay::Replayer;
 use starling_checkpoint::ModelShape;
 use starling_compute::{ComputeError, StepInput, Stepped, TrainerHealth};
-use starling_protocol::control::{ControlEntry, EvaluationCompleted, JobEnd, JobState, ModelState};
+use starling_protocol::control::{ControlEntry, EvaluationCompleted, JobEnd, JobState, ModelState, Refusal};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Admission, Ledger, LedgerCounts, ModelLimits, TrainingBatch, continuing};
@@ -39,7 +40,7 @@ use starling_protocol::roster::Strangers;
 use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::words::count;
-use starling_protocol::{JobId, NodeId, PolicyVersion, Term, pin};
+use starling_protocol::{JobId, NodeId, PolicyVersion, Term};
 use std::collections::BTreeSet;
 use std::ops::ControlFlow;
 use std::panic::AssertUnwindSafe;
@@ -154,7 +155,9 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
                 let progress = (view.term, version);
                 failures.take_if(|(at, _)| *at != progress);
                 let is_stuck = match why {
-                    TermError::Paused | TermError::Superseded | TermError::HandedOn { .. } => false,
+                    TermError::Displaced | TermError::Paused | TermError::Superseded | TermError::HandedOn { .. } => {
+                        false
+                    }
                     TermError::Unplaced => true,
                     _ => failures.get_or_insert_with(|| (progress, FailedAttempts::new())).1.add(),
                 };
@@ -199,6 +202,7 @@ async fn run_term(
             None => "no job: waiting for one".to_owned(),
         };
         leader.doing(wait);
+        leader.context.services.groups.until_awake(&leader.model).await;
         match timeout(BEAT, states.changed()).await {
             Ok(changed) => changed.map_err(|_closed| TermError::GroupClosed)?,
             Err(_elapsed) => leader.hand_on(Occasion::Idle).await?,
@@ -262,6 +266,8 @@ struct JobRun<'a> {
     held_out: HeldOutMeans,
     /// Whether an evaluation may have found a best version that is not pinned yet.
     may_lack_pin: bool,
+    /// Whether the current version is new to this run, so that a checkpoint may be due.
+    may_lack_checkpoint: bool,
     preparing: Option<Preparing>,
     training: Option<Training>,
     collecting_since: Instant,
@@ -357,6 +363,7 @@ impl<'a> JobRun<'a> {
             replayer: Arc::new(Replayer::new(leader.clone(), state)),
             held_out: HeldOutMeans::default(),
             may_lack_pin: true,
+            may_lack_checkpoint: true,
             preparing: None,
             training: None,
             collecting_since: Instant::now(),
@@ -459,7 +466,10 @@ impl<'a> JobRun<'a> {
                                 stepped.report.checks.extend_from_slice(&replayed.refused);
                                 stepped.report.grammar = replayed.figures.clone();
                             }
-                            self.commit(training, stepped).await?;
+                            match self.commit(training, stepped).await {
+                                Err(TermError::Refused(Refusal::NoSuchJob(_))) => return self.save_last_state().await,
+                                outcome => outcome?,
+                            }
                             self.hand_on(Occasion::Committed(&self.leader.step_costs())).await?;
                         }
                         Err(why) => self.on_failed(training, why)?,
@@ -486,6 +496,9 @@ impl<'a> JobRun<'a> {
     }
 
     async fn on_beat(&mut self) -> Result<(), TermError> {
+        if self.leader.context.hosting.is_trainer_displaced(&self.leader.model) {
+            return Err(TermError::Displaced);
+        }
         let now = self.leader.now();
         let served = self.leader.context.services.models.versions_of(&self.leader.model);
         let versions: Vec<u64> = served.values().map(|version| version.steps()).collect();
@@ -541,8 +554,8 @@ impl<'a> JobRun<'a> {
     async fn advance(&mut self) -> Result<ControlFlow<()>, TermError> {
         let state = self.leader.context.services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?;
         if state.borrow().running_job().map(|j| j.job) != Some(self.job.job) {
-            *self.leader.open.lock() = None;
             tracing::info!(model = %self.leader.model, job = %self.job.job.short(), "somebody ended the job");
+            self.save_last_state().await?;
             return Ok(ControlFlow::Break(()));
         }
         if let Some(entry) = self.leader.agent_verdict() {
@@ -561,11 +574,15 @@ impl<'a> JobRun<'a> {
         if std::mem::take(&mut self.may_lack_pin) {
             self.pin_best(&state.get()).await?;
         }
+        if std::mem::take(&mut self.may_lack_checkpoint) {
+            Box::pin(self.keep_checkpoints()).await?;
+        }
         if self.leader.with_ledger(|l| l.is_done()) == Some(true) {
             if self.leader.with_ledger(|l| l.job().stops_early()) == Some(true) {
                 let evaluations = count(self.spec.evaluate.patience, "evaluation");
                 tracing::info!(model = %self.leader.model, "the job stops early, after {evaluations} without a gain");
             }
+            self.save_last_state().await?;
             self.propose(ControlEntry::JobEnded { job: self.job.job, end: JobEnd::Finished }).await?;
             *self.leader.open.lock() = None;
             tracing::info!(model = %self.leader.model, job = %self.job.job.short(), "job finished");
@@ -584,23 +601,6 @@ impl<'a> JobRun<'a> {
         }
         self.report_progress();
         Ok(ControlFlow::Continue(()))
-    }
-
-    /// Pins the current version if the job's best evaluation is of it. No step begins before that, so a leader that is
-    /// lost in between leaves it to the next one.
-    async fn pin_best(&self, state: &ModelState) -> Result<(), TermError> {
-        let name = pin::best_of(self.job.job);
-        let best = self.leader.with_ledger(|l| Some(l.job().best_evaluation()?.version)).flatten();
-        let is_pinned = state.pins.get(&name).map(|(_, pin)| pin.version) == best;
-        let is_due = self.spec.steps > 0 && best == Some(state.version) && !is_pinned;
-        let Some(pin) = state.current_version().filter(|_| is_due) else { return Ok(()) };
-        match self.propose(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) }).await {
-            Err(TermError::Propose(why @ ProposeError::Outdated(_))) => {
-                tracing::warn!(model = %self.leader.model, "the best version is not pinned: {why}");
-                Ok(())
-            }
-            outcome => outcome,
-        }
     }
 
     /// Begins the next step if its batch is complete.
@@ -622,7 +622,7 @@ impl<'a> JobRun<'a> {
     ) {
         let Some(LoadedTrainer { trainer, .. }) = &self.trainer else { return };
         let spec = &self.job.spec;
-        let done_steps = self.leader.with_ledger(|l| l.job().steps).unwrap_or_default();
+        let done_steps = self.leader.with_ledger(|l| l.job().run_steps()).unwrap_or_default();
         let volunteers = self.leader.unproven(spec.strangers, &batch);
         let samples = match (attempt, prepared.as_ref().and_then(|it| it.samples.as_ref())) {
             (Attempt::Skip, _) => Vec::new(),
@@ -644,7 +644,7 @@ impl<'a> JobRun<'a> {
         let input = StepInput {
             samples,
             images: prepared.as_ref().map(|it| it.images.clone()).unwrap_or_default(),
-            learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.steps),
+            learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.planned_steps()),
         };
         let done = self.sharing.begin(&**trainer, input, attempt == Attempt::First);
         let device = Some(self.leader.context.hosting.begin_training());

@@ -1,0 +1,246 @@
+//! The entries of a model's log.
+
+use super::{EvaluationCompleted, JobEnd, ModelFiles, Refusal, StepCommitted};
+use crate::checkpoint::CheckpointKind;
+use crate::codec::{DecodeError, Text, decode_known};
+use crate::deployment::{BundleId, OrderError, SignedOrder, Withdrawal};
+use crate::ids::{JobId, ModelName, NodeId, PolicyVersion};
+use crate::job::JobSpec;
+use crate::lineage::Branch;
+use crate::manifest::Manifest;
+use crate::meeting::BranchMerge;
+use crate::next_release;
+use crate::pin::PinnedVersion;
+use crate::resume::ResumePoint;
+use crate::roster::{Credential, Roster, RosterError, SignedDecision};
+use crate::signed::Verifier;
+use crate::time::Timestamp;
+use crate::wire::WIRE_REVISION;
+use serde::{Deserialize, Serialize};
+use std::collections::BTreeSet;
+
+/// One entry of a model's log.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub enum ControlEntry {
+    /// The group's first entry: where the model starts from.
+    ModelCreated {
+        /// The model's name in the mesh, which stays taken even after the model is dropped.
+        model: ModelName,
+        /// The weights of version 0.
+        weights: Manifest,
+        /// Tokenizer, configuration and templates, by file name.
+        files: ModelFiles,
+        /// Who may do what for the model. Empty in logs of former releases: see [`ControlEntry::RosterFounded`].
+        roster: Roster,
+        /// The training that a copy can resume.
+        fork: Option<Box<ResumePoint>>,
+    },
+    /// A job was submitted. Jobs of a model run one after another.
+    JobSubmitted {
+        /// The job's id, [`JobSpec::id`].
+        job: JobId,
+        /// The job's settings, checked by the node that submitted it.
+        spec: Box<JobSpec>,
+        /// Time of submission on the submitting node's clock.
+        at: Timestamp,
+    },
+    /// An optimizer step, which moves the model's version.
+    StepCommitted(Box<StepCommitted>),
+    /// The scores of a finished evaluation.
+    EvaluationCompleted(EvaluationCompleted),
+    /// A job's last entry: the next one begins.
+    JobEnded {
+        /// The job that ends.
+        job: JobId,
+        /// Whether its steps are done or someone stopped it.
+        end: JobEnd,
+    },
+    /// A deployer changes what the model's clients run.
+    AgentOrdered(Box<SignedOrder>),
+    /// The leader found that a deployed agent fails.
+    AgentWithdrawn {
+        /// The bundle that clients no longer run.
+        bundle: BundleId,
+        /// Time and cause of the withdrawal.
+        withdrawal: Withdrawal,
+    },
+    /// The leader found that a canary does well: all new episodes run it.
+    AgentPromoted {
+        /// The canary.
+        bundle: BundleId,
+    },
+    /// An operator chose the servers that host the model.
+    ModelMoved {
+        /// The chosen servers; empty: all.
+        servers: BTreeSet<NodeId>,
+    },
+    /// An operator gives the model up. No entry after it has an effect.
+    ModelDropped,
+    /// The optimizer's state after a step lies on enough nodes. That takes longer than the step, which does not wait.
+    OptimizerStateKept {
+        /// The version that the step made.
+        version: PolicyVersion,
+        /// The state.
+        state: Manifest,
+        /// Nodes that hold it durably.
+        holders: Vec<NodeId>,
+    },
+    /// Who may do what for a model of a release that knew no difference.
+    RosterFounded {
+        /// The first roster.
+        roster: Roster,
+    },
+    /// The leader takes in a node that showed an invitation.
+    Admitted {
+        /// The newcomer.
+        node: NodeId,
+        /// What it showed; replicas check it again.
+        credential: Box<Credential>,
+        /// When it did, on the leader's clock.
+        at: Timestamp,
+    },
+    /// An owner names others, or shuts somebody out.
+    Decided(Box<SignedDecision>),
+    /// An owner's decision before which invited nodes revoked invitations of their own. Only the leader logs it.
+    DecidedLate(Box<SignedDecision>),
+    /// Later steps name their weights as files, which nodes of former releases can neither hold nor serve.
+    ModelUpgraded,
+    /// A version is kept under a name, or no longer.
+    VersionPinned {
+        /// The pin's name.
+        name: String,
+        /// `None` removes the pin.
+        pin: Option<Box<PinnedVersion>>,
+    },
+    /// The leader stops a job that no server could train.
+    JobFailed {
+        /// The job that ends.
+        job: JobId,
+        /// The cause in words.
+        cause: String,
+    },
+    /// The leader takes over what only a branch has that lost against this one.
+    BranchMerged(Box<BranchMerge>),
+    /// An owner deletes a version that was set aside.
+    SetAsideDeleted {
+        /// Its [name](crate::set_aside::SetAside::name).
+        name: String,
+    },
+    /// The leader keeps the current version, if that is [due](super::ModelState::due_checkpoint).
+    CheckpointKept {
+        /// The current version.
+        version: PolicyVersion,
+        /// Why it is kept.
+        kind: CheckpointKind,
+    },
+    /// Says who has stopped a job. It follows [`ControlEntry::JobEnded`], which replicas of all releases apply.
+    StopRecorded {
+        /// The stopped job.
+        job: JobId,
+        /// The node at which somebody stopped it.
+        by: NodeId,
+    },
+    /// An entry that only newer releases know.
+    #[serde(other)]
+    Newer,
+}
+
+impl Text for ControlEntry {
+    fn read(bytes: &[u8]) -> Result<(Self, bool), DecodeError> {
+        match decode_known("log entry", bytes, bytes.len()) {
+            // An unknown value inside a known entry: what the rest of the entry would mean without it is not known.
+            Err(DecodeError::Newer { .. }) => Ok((Self::Newer, false)),
+            read => read,
+        }
+    }
+}
+
+impl ControlEntry {
+    /// The revision of the messages, [`crate::wire::WIRE_REVISION`], from which on replicas know this entry with all that
+    /// it has. A leader logs it once all voters know that revision.
+    #[must_use]
+    pub fn revision(&self) -> u32 {
+        match self {
+            Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
+            Self::DecidedLate(_) | Self::ModelUpgraded | Self::VersionPinned { .. } => 1,
+            Self::ModelCreated { fork: Some(_), .. } | Self::CheckpointKept { .. } | Self::StopRecorded { .. } => {
+                crate::wire::MEETING_REVISION
+            }
+            Self::ModelCreated { weights, .. } => weights.layout().revision(),
+            Self::JobSubmitted { spec, .. } => spec.revision(),
+            Self::JobFailed { .. } => crate::wire::AGENTS_REVISION,
+            Self::BranchMerged(_) | Self::SetAsideDeleted { .. } => crate::wire::MEETING_REVISION,
+            Self::StepCommitted(step) => step.revision(),
+            Self::EvaluationCompleted(evaluation) => evaluation.revision(),
+            _ => 0,
+        }
+    }
+
+    /// The node that the entry names as its author, and that alone may propose it.
+    #[must_use]
+    pub fn author(&self) -> Option<NodeId> {
+        match self {
+            Self::JobSubmitted { spec, .. } => spec.submitted_by,
+            Self::StopRecorded { by, .. } => Some(*by),
+            _ => None,
+        }
+    }
+
+    /// Whether both entries set the same pin, or the model's servers, so that the later one replaces the earlier one.
+    /// All other commands can be repeated without harm.
+    #[must_use]
+    pub fn sets_same_as(&self, other: &Self) -> bool {
+        match (self, other) {
+            (Self::ModelMoved { .. }, Self::ModelMoved { .. }) => true,
+            (Self::VersionPinned { name, .. }, Self::VersionPinned { name: other, .. }) => name == other,
+            _ => false,
+        }
+    }
+
+    /// Checks the signature of an entry that has one.
+    ///
+    /// # Errors
+    /// [`OrderError::NotSigned`] or [`RosterError::NotSigned`]; the entry must not be applied.
+    pub fn check_signature(&self, verifier: &dyn Verifier) -> Result<(), Refusal> {
+        match self {
+            Self::AgentOrdered(signed) if !signed.is_authentic(verifier) => {
+                Err(OrderError::NotSigned(signed.by()).into())
+            }
+            Self::Admitted { node, credential, .. } if !credential.is_authentic(*node, verifier) => {
+                Err(RosterError::NotSigned(credential.grant.by()).into())
+            }
+            Self::Decided(signed) | Self::DecidedLate(signed) if !signed.is_authentic(verifier) => {
+                Err(RosterError::NotSigned(signed.by()).into())
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// The entry as a new branch, opened at `fork`, takes it over from the log of the branch before. Steps beyond the
+    /// fork get the new branch's numbers, since another part of the group may have logged others under the old ones.
+    #[must_use]
+    pub fn taken_over(self, fork: PolicyVersion, before: &Branch, branch: &Branch) -> Self {
+        let renumber = |v: PolicyVersion| {
+            let beyond = v > fork && v.mark() == u64::from(before.mark());
+            if beyond { branch.version(v.steps()) } else { v }
+        };
+        match self {
+            Self::StepCommitted(mut step) => {
+                (step.parent, step.version) = (renumber(step.parent), renumber(step.version));
+                Self::StepCommitted(step)
+            }
+            Self::EvaluationCompleted(e) => {
+                Self::EvaluationCompleted(EvaluationCompleted { version: renumber(e.version), ..e })
+            }
+            Self::OptimizerStateKept { version, state, holders } => {
+                Self::OptimizerStateKept { version: renumber(version), state, holders }
+            }
+            Self::VersionPinned { name, pin } => {
+                let pin = pin.map(|pin| Box::new(PinnedVersion { version: renumber(pin.version), ..*pin }));
+                Self::VersionPinned { name, pin }
+            }
+            Self::CheckpointKept { version, kind } => Self::CheckpointKept { version: renumber(version), kind },
+            other => other,
+        }
+    }
+}
