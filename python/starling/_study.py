@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import collections
 import contextlib
 import dataclasses
 import json
 import os
 import secrets
-from collections.abc import Iterator, Mapping
+from collections.abc import Generator, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -20,6 +21,9 @@ from ._study_settings import SETS, changed, checked_changes, episodes_max, finge
 from .settings import Model, Source, StudySettings, Unpack
 
 __all__ = ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
+
+# A job that runs while it is iterated.
+_Run = Generator[None, None, None]
 
 
 def study(
@@ -56,6 +60,36 @@ def study(
     return Study(Path(directory).expanduser().absolute(), settings, budget, seeds)
 
 
+def _check_parallel(parallel: int) -> None:
+    if not isinstance(parallel, int) or parallel < 1:
+        raise ValueError(f"parallel: expected a whole number of at least 1, got {parallel!r}")
+
+
+def _changes_and_why(trial: Any) -> tuple[dict[str, Any], str]:
+    if isinstance(trial, Mapping):
+        return checked_changes(trial), ""
+    if not isinstance(trial, (tuple, list)) or len(trial) != 2:
+        raise TypeError(f"trials: expected dicts of changes, or pairs of changes and why, got {trial!r:.80}")
+    return checked_changes(trial[0]), str(trial[1])
+
+
+def _take_turns(runs: Iterable[_Run], parallel: int) -> None:
+    """Iterates up to `parallel` runs in turn until all have ended. After an exception, all give their episodes back."""
+    waiting = iter(runs)
+    active: collections.deque[_Run] = collections.deque()
+    with contextlib.ExitStack() as stack:
+        while True:
+            if len(active) < parallel and (run := next(waiting, None)):
+                active.appendleft(stack.enter_context(contextlib.closing(run)))
+            if not active:
+                return
+            try:
+                next(active[0])
+                active.rotate(-1)
+            except StopIteration:
+                active.popleft()
+
+
 @dataclasses.dataclass
 class _Journal:
     # The names of dropped models stay taken, so each study has its own.
@@ -65,6 +99,8 @@ class _Journal:
     trials: list[Trial]
     confirmations: list[Trial] = dataclasses.field(default_factory=list)
     is_closed: bool = False
+    # The highest `parallel` of its trials. Jobs run together only once the user has said that their agents allow it.
+    parallel: int = 1
 
     def winner(self) -> Trial | None:
         finished = [trial for trial in self.trials[1:] if trial.status == "finished"]
@@ -98,47 +134,75 @@ class Study:
 
         `prune` is called with each evaluation before the last step, and stops the trial by returning true.
         """
-        changes = checked_changes(changes)
-        with self._locked() as (journal, jobs):
-            base, trial = journal.trials[0], next((trial for trial in journal.trials[1:] if trial.changes == changes), None)
-            if trial is None:
-                self._admit(journal, jobs, changes)
-                self._stop_interrupted(journal, jobs)
-                trial = Trial(f"trial-{len(journal.trials)}", changes, str(why), base.seed)
-                journal.trials.append(trial)
-            self._run(journal, jobs, base, self._base_settings())
-            self._run(journal, jobs, trial, changed(self._settings, changes), prune, may_fail=True)
-            return trial
+        return self.trials([(changes, why)], parallel=1, prune=prune)[0]
 
-    def conclude(self) -> Conclusion:
-        """Compares the best trial with the unchanged settings, completes the report, and drops all models but the winner's."""
+    def trials(
+        self, trials: Iterable[Mapping[str, Any] | tuple[Mapping[str, Any], str]], *, parallel: int = 4, prune: Prune | None = None
+    ) -> list[Trial]:
+        """Runs several trials, up to `parallel` at once, and returns them in the given order.
+
+        Each is given by its `changes`, or by a pair of `changes` and `why`. If one is invalid, or if together they exceed
+        the budget, none starts.
+        """
+        _check_parallel(parallel)
+        wanted = [_changes_and_why(trial) for trial in trials]
+        if not wanted:
+            return []
         with self._locked() as (journal, jobs):
-            self._stop_interrupted(journal, jobs)
+            base = journal.trials[0]
+            known = journal.trials[1:]
+            results = []
+            for changes, why in wanted:
+                if all(trial.changes != changes for trial in known):
+                    known.append(Trial(f"trial-{len(known) + 1}", changes, why, base.seed))
+                results.append(next(trial for trial in known if trial.changes == changes))
+            if new := [trial for trial in known if trial not in journal.trials]:
+                self._admit(journal, jobs, new)
+                self._stop_interrupted(journal, jobs, resumed=results)
+            journal.parallel = max(journal.parallel, parallel)
+            _take_turns([self._run(journal, jobs, base, self._base_settings())], 1)
+            _take_turns((self._run_trial(journal, jobs, trial, prune) for trial in known if trial in results), parallel)
+            return results
+
+    def conclude(self, *, parallel: int | None = None) -> Conclusion:
+        """Compares the best trial with the unchanged settings, completes the report, and drops all models but the winner's.
+
+        It runs up to `parallel` jobs at once. The default is the highest value that `trials` got, or else 1.
+        """
+        if parallel is not None:
+            _check_parallel(parallel)
+        with self._locked() as (journal, jobs):
+            self._stop_interrupted(journal, jobs, resumed=[])
             winner = journal.winner()
             if not journal.is_closed and winner and winner.changes:
                 seeds, sides = range(winner.seed + 1, winner.seed + 1 + self._seeds), {"winner": winner.changes, "unchanged": {}}
                 journal.confirmations = [Trial(f"{side}-{seed}", own, "", seed) for seed in seeds for side, own in sides.items()]
             journal.is_closed = True
-            for job in journal.confirmations:
-                self._run(journal, jobs, job, {**changed(self._settings, job.changes), "heldout": self._test})
+            on_test = {"heldout": self._test}
+            runs = (self._run(journal, jobs, job, {**changed(self._settings, job.changes), **on_test}) for job in journal.confirmations)
+            _take_turns(runs, parallel or journal.parallel)
             conclusion = concluded(winner, jobs.model(winner) if winner else None, journal.confirmations)
             self._write(journal, conclusion)
             jobs.keep_only([winner] if winner else [])
             return conclusion
 
-    def _admit(self, journal: _Journal, jobs: StudyJobs, changes: dict[str, Any]) -> None:
+    def _admit(self, journal: _Journal, jobs: StudyJobs, new: list[Trial]) -> None:
         if journal.is_closed:
             raise BudgetExceeded("the study is concluded, and its test tasks are used: a further trial needs a new study")
+        base = journal.trials[0]
+        for trial in new:
+            jobs.check(changed(self._settings, trial.changes), base)
         # The test tasks must not turn out to be unreadable after all trials.
-        for heldout in [self._settings["heldout"], *([] if journal.trials[1:] else [self._test])]:
-            jobs.check({**changed(self._settings, changes), "heldout": heldout}, journal.trials[0])
-        base, winner = journal.trials[0], journal.winner()
-        interrupted = [self._cost(trial.changes) for trial in journal.trials[1:] if trial.status == "running"]
-        needed = self._cost(changes) + sum(interrupted) + (episodes_max(self._base_settings()) if base.status == "running" else 0)
-        reserved = self._seeds * (self._cost({}) + max(self._cost(changes), self._cost(winner.changes) if winner else 0, *interrupted))
+        if not journal.trials[1:]:
+            jobs.check({**changed(self._settings, new[0].changes), "heldout": self._test}, base)
+        winner = journal.winner()
+        costs = [self._cost(trial.changes) for trial in journal.trials[1:] + new if trial.status == "running"]
+        needed = sum(costs) + (episodes_max(self._base_settings()) if base.status == "running" else 0)
+        reserved = self._seeds * (self._cost({}) + max(self._cost(winner.changes) if winner else 0, *costs))
         if needed + reserved > self.remaining:
+            subject = "the trial" if len(new) == 1 else f"the {len(new)} trials"
             raise BudgetExceeded(
-                f"budget: the trial may take {needed:,} episodes and the confirmation {reserved:,}, "
+                f"budget: {subject} may take {needed:,} episodes and the confirmation {reserved:,}, "
                 f"but {self.remaining:,} of {self._budget:,} are left"
             )
 
@@ -149,14 +213,20 @@ class Study:
         only_evaluating = {"steps": 0, "evaluate.at_start": True, "evaluate.at_end": False, "trainer.schedule": None}
         return changed(self._settings, {**only_evaluating, "evaluate.every": 0, "evaluate.patience": 0})
 
+    def _run_trial(self, journal: _Journal, jobs: StudyJobs, trial: Trial, prune: Prune | None) -> _Run:
+        # A trial that never got its turn must not count as interrupted.
+        if trial not in journal.trials:
+            journal.trials.append(trial)
+        yield from self._run(journal, jobs, trial, changed(self._settings, trial.changes), prune, may_fail=True)
+
     def _run(
         self, journal: _Journal, jobs: StudyJobs, job: Trial, settings: dict[str, Any], prune: Prune | None = None, may_fail: bool = False
-    ) -> None:
+    ) -> _Run:
         if job.status != "running":
             return
         self._write(journal)
         try:
-            jobs.run(job, settings, journal.trials[0], prune)
+            yield from jobs.run(job, settings, journal.trials[0], prune)
         except Error as error:
             if not may_fail:
                 raise
@@ -165,11 +235,12 @@ class Study:
         jobs.close(job)
         # The job's numbers go with its model, so they are written first.
         self._write(journal)
-        jobs.keep_only([trial for trial in (journal.trials[0], journal.winner()) if trial])
+        running = [trial for trial in journal.trials + journal.confirmations if trial.status == "running"]
+        jobs.keep_only([trial for trial in (journal.trials[0], journal.winner(), *running) if trial])
 
-    def _stop_interrupted(self, journal: _Journal, jobs: StudyJobs) -> None:
+    def _stop_interrupted(self, journal: _Journal, jobs: StudyJobs, resumed: list[Trial]) -> None:
         for trial in journal.trials[1:]:
-            if trial.status == "running":
+            if trial.status == "running" and trial not in resumed:
                 jobs.close(trial)
                 notify(f"{trial.name} was interrupted, and counts as {trial.status}")
 
@@ -180,7 +251,7 @@ class Study:
             try:
                 lock(file)
             except BlockingIOError:
-                raise Error(f"the study in {self._file.parent} runs one job at a time, and one is running") from None
+                raise Error(f"the study in {self._file.parent} is in use by another call; `trials` runs several at once") from None
             journal = self._read()
             yield journal, StudyJobs(journal.prefix, self._settings)
 

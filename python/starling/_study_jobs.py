@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 import math
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Generator, Mapping, Sequence
 from typing import Any, Literal
 
+from ._calls import Caller
 from ._job import Job, listed_jobs
 from ._job_file import model_table
 from ._metrics import Evaluation, step_of
@@ -83,6 +85,8 @@ class StudyJobs:
     def __init__(self, prefix: str, settings: Mapping[str, Any]) -> None:
         self._prefix, self._source = prefix, model_table(settings["model"])
         self._node = Node(settings.get("data"), settings.get("node_options", ()))
+        # All jobs share it, so reward functions still run one at a time on the main thread.
+        self._caller = Caller()
 
     def model(self, trial: Trial) -> str:
         return f"{self._prefix}-{trial.name}"
@@ -92,18 +96,22 @@ class StudyJobs:
         source = self._source if "path" in self._source else {**self._source, "name": self._source["name"].partition("@")[0]}
         preview(**{**settings, "model": self.model(base) if base.job else source}, rows=1)
 
-    def run(self, trial: Trial, settings: Mapping[str, Any], base: Trial, prune: Prune | None) -> None:
-        """Submits the trial's job or finds it again, and runs it to its end."""
+    def run(self, trial: Trial, settings: Mapping[str, Any], base: Trial, prune: Prune | None) -> Generator[None, None, None]:
+        """Submits the trial's job or finds it again, and runs it to its end. It yields whenever another job may have a turn."""
         if found := self._find(trial):
             job = attach(found, **{key: settings[key] for key in settings.keys() & SOLVER_ARGUMENTS})
         else:
             job = train(**{**settings, "model": self._copy(trial, base), "name": self.model(trial), "seed": trial.seed})
         seen = 0
-        for _ in job:
-            for evaluation in job.evaluations[seen:] if prune else ():
-                seen += 1
-                if prune and evaluation.step < settings["steps"] and prune(evaluation):
-                    job.stop()
+        with contextlib.closing(job._run(self._caller)) as steps:
+            for step in steps:
+                if step is None:
+                    yield
+                elif prune:
+                    for evaluation in job.evaluations[seen:]:
+                        seen += 1
+                        if evaluation.step < settings["steps"] and prune(evaluation):
+                            job.stop()
 
     def close(self, trial: Trial) -> None:
         """Stops the trial's job if it still runs, and takes its numbers."""

@@ -10,11 +10,12 @@ import re
 import signal
 import subprocess
 import sys
+import threading
 import unittest
 from unittest import mock
 
 from journey import NODE, REPOSITORY, ROOT, ROWS, SMALL, Case, command, correct, lines, starling
-from starling import _study
+from starling import _node, _study
 
 SHUFFLED = random.Random(0).sample(ROWS, len(ROWS))
 SETS = {"tasks": SHUFFLED[80:], "heldout": SHUFFLED[:40], "test": SHUFFLED[40:80]}
@@ -81,6 +82,10 @@ class Studies(Case):
             ({"steps": 50}, "may take 208 episodes and the confirmation 636, but 200 of 200 are left"),
         ]:
             self.assertRaisesRegex(starling.Error, message, study.trial, changes, "why")
+        self.assertRaisesRegex(starling.Error, "expected 2 to 256", study.trials, [{}, {"group_size": 1}])
+        self.assertRaisesRegex(starling.BudgetExceeded, "the 3 trials may take 88", study.trials, [{"steps": n} for n in (5, 6, 7)])
+        self.assertRaisesRegex(ValueError, "^parallel: expected", study.trials, [{}], parallel=0)
+        self.assertRaisesRegex(TypeError, "^trials: expected", study.trials, {"steps": 2})
         self.assertEqual((copies(), study.results()), ([], []))
         self.assertRaisesRegex(starling.Error, "got 1 that `heldout` has too", self.study, test=SHUFFLED[39:50])
         file = self.out / "test.json"
@@ -122,12 +127,45 @@ class Studies(Case):
         self.assertRegex(study.report.read_text(), r"steps = 3 \| \\<b\\> \| 0 \| failed: .*a \\\| b")
         self.assertEqual(copies(), [])
 
+    def test_trials_and_confirmations_run_together_through_a_failure_and_an_interrupt(self):
+        interrupts = [KeyboardInterrupt]
+        threads = set()
+        together = []
+
+        def reward(completions, trainer_state, **_):
+            threads.add(threading.current_thread())
+            together.append(sum(job["end"] is None for job in node.request("/starling/v1/jobs")["jobs"] if "end" in job))
+            if together[-1] == 2 and interrupts:
+                raise interrupts.pop()
+            if trainer_state.max_steps == 3:
+                raise ValueError("three")
+            return [1] * len(completions)
+
+        node = _node.Node(NODE["data"], NODE["node_options"])
+        study = self.study(reward=reward, budget=9999)
+        wanted = [({"steps": 6}, "longer"), {"steps": 3}, {"steps": 2}, {"steps": 6}]
+        self.assertRaises(KeyboardInterrupt, study.trials, wanted, parallel=2)
+        self.assertEqual([trial.status for trial in study.results()], ["running", "running"])
+        trials = study.trials(wanted, parallel=2)
+        first = ("trial-1", "finished", 6)
+        outcomes = [(trial.name, trial.status, len(trial.rewards)) for trial in trials]
+        self.assertEqual(outcomes, [first, ("trial-2", "failed", 0), ("trial-3", "finished", 2), first])
+        self.assertEqual(max(together), 2)
+        together.clear()
+        conclusion = study.conclude()
+        self.assertEqual((max(together), conclusion.gain, threads), (2, 0, {threading.main_thread()}))
+        self.assertEqual(copies(), [conclusion.model])
+        command("model", "drop", conclusion.model)
+
     def test_studies_without_an_effect_rarely_say_better(self):
         class Simulated(_study.StudyJobs):
             def __init__(self, prefix, _):
                 self._prefix = prefix
 
-            check = run = keep_only = lambda *_: None
+            check = keep_only = lambda *_: None
+
+            def run(self, *_):
+                return ()
 
             def close(self, trial):
                 # A job's luck follows from its seed, so a confirmation on a trial's seed would inherit the winner's.
