@@ -132,6 +132,8 @@ def steered():
     from starling import _completions
 
     def post(*arguments, **fields):
+        if "messages" not in fields:
+            return real_post(*arguments, **fields)
         response = real_post(*arguments, **fields, **steering(fields["messages"]))
         prompts.add(tuple(response["prompt_token_ids"]))
         return response

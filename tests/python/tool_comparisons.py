@@ -94,7 +94,7 @@ class Tools(Case):
         others = {f"with-{name}": (LOOPS[name], ["Yes!"]) for name in ("reward", "environment", "agent")}
         for name, (keys, completions) in {**SCRIPTS, **others}.items():
             with self.subTest(name):
-                model = write_model(self.out / name, completions, template)
+                model = write_model(self.out / f"no-reasoning-{name}", completions, template)
                 own = keys if name in others else {**keys, "reward": constant}
                 sizes = {"num_generations": 2, "per_device_train_batch_size": 2, "max_completion_length": 2048}
                 config = trl.GRPOConfig(str(self.out / "trl"), use_cpu=True, bf16=False, report_to=[], **sizes, **variables)
