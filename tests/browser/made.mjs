@@ -1,6 +1,6 @@
 // Pages of made-up answers: markup wherever strangers may write, and a mesh of a thousand nodes and jobs.
 
-import { FACTS, PAGES, browser, checkTiming, ensure, loaded, picture, run, show } from "./browser.mjs";
+import { FACTS, PAGES, browser, checkTiming, ensure, eventually, loaded, looks, picture, run, show } from "./browser.mjs";
 
 const { link } = FACTS;
 const MARKUP = '<img src=x onerror="globalThis.hacked=1"><script>globalThis.hacked=1</script>';
@@ -69,8 +69,21 @@ const MANY = `
     n.record.node = id(i) + n.record.node.slice(8);
     return n;
   });
-  if (answer.jobs && path === "jobs") answer.jobs = many(answer.jobs, (j, i) => ({ ...j, job: id(i) + j.job.slice(8), name: "job-" + i }));
+  if (answer.jobs && path.startsWith("jobs")) answer.jobs = many(answer.jobs, (j, i) => ({ ...j, job: id(i) + j.job.slice(8), name: "job-" + i }));
   if (answer.members) answer.members = many(answer.members, (m, i) => id(i) + m.slice(8));
+  return answer;
+`;
+
+/** Ten jobs of four steps, each with its number as its reward. Job 9 resumes job 1, and the others fork job 0 after step 2. */
+const FORKS = `
+  const id = (i) => String(i).repeat(32);
+  const ten = [...Array(10).keys()];
+  if (path.startsWith("jobs")) answer.jobs = ten.map((i) => {
+    const resumes = i === 0 ? null : i === 9 ? { job: id(1), steps: 6 } : { job: id(0), steps: 2 };
+    return { ...answer.jobs[0], job: id(i), name: "job-" + i, steps: 4, submitted: i, end: "finished", resumes };
+  });
+  if (path.startsWith("steps")) answer.steps = ten.flatMap((i) =>
+    answer.steps.slice(0, 4).map((step) => ({ ...step, job: id(i), metrics: { ...step.metrics, reward: { sums: i } } })));
   return answer;
 `;
 
@@ -115,6 +128,28 @@ await run({
     ensure(!faults.length, faults);
     await context.close();
   },
+  async "a chart compares eight jobs, and a resumed fork continues both its ancestors"() {
+    const { page, faults, context } = await chromium.open({ expected: ["404"] });
+    await context.addInitScript(through, { source: FORKS, args: null });
+    await page.goto(FACTS.fourth);
+    await page.locator("h1").waitFor();
+    await show(page, `job/${FACTS.model}/${"9".repeat(32)}`);
+    const shows = (curves) =>
+      eventually(async () => {
+        const said = await page.getByRole("img", { name: /^Reward in training/ }).getAttribute("aria-label");
+        ensure(said.endsWith(`10 points: ${["job-0 0 to 0", "job-1 0 to 1", "job-9 1 to 9", ...curves].join("; ")}`), said);
+      });
+    const others = [2, 3, 4, 5, 6, 7, 8];
+    await shows(others.map((i) => `job-${i} 0 to ${i}`));
+    ensure(await page.getByLabel("Compare with").isDisabled());
+    await looks(page, "eight-jobs");
+    for (const i of others) await page.getByRole("button", { name: `Remove job-${i}` }).click();
+    await shows([]);
+    await page.getByLabel("Compare with").selectOption("5".repeat(32));
+    await shows(["job-5 0 to 5"]);
+    ensure(!faults.length, faults);
+    await context.close();
+  },
   async "a thousand nodes and jobs are drawn anew within 100 ms"() {
     const { page, faults, context } = await chromium.open();
     await context.addInitScript(through, { source: MANY, args: null });
@@ -132,7 +167,7 @@ await run({
       await page.locator('tr[aria-rowindex="1001"]').waitFor();
       await page.evaluate(() => scrollTo(0, 0));
       await page.locator('tr[aria-rowindex="2"]').waitFor();
-      const path = name === "mesh" ? "nodes" : "jobs";
+      const path = name === "mesh" ? "nodes" : "jobs?dropped=true";
       const times = [];
       for (let i = 0; i < 15; i++) {
         times.push(

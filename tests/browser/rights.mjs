@@ -86,7 +86,8 @@ await run({
         [path, init],
       );
     const asked = (await admin(`rollouts/${rollout}`)).messages[0][0].content;
-    for (const path of ["data/status", "data/nodes", `data/rollouts/${rollout}`, "data/now"]) {
+    const episodes = `data/episodes?job=${job}&model=${model}&step=2&count=2`;
+    for (const path of ["data/status", "data/nodes", episodes, `data/rollouts/${rollout}`, "data/now"]) {
       const { status, text } = await read(path);
       ensure(status === 200 && !text.includes("127.0.0.1") && !text.includes(asked), path, text.slice(0, 500));
     }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, bail, ensure};
 use serde_json::{Value, json};
-use starling_tests::{Job, MODEL, Role, TestMesh, patience, repository, starling};
+use starling_tests::{Job, MODEL, Role, TestMesh, patience, python, repository, starling, starling_binary};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -11,6 +11,7 @@ use tokio::process::Command;
 use tokio::sync::Mutex;
 
 const LIMIT: Duration = Duration::from_secs(120);
+const ACCEPTANCE_LIMIT: Duration = Duration::from_secs(3600);
 /// A page names what is wrong within this time, and no longer than this after its end.
 const NAMED_WITHIN: Duration = Duration::from_secs(5);
 /// Programs by which Chromium is known.
@@ -49,6 +50,20 @@ impl Browser {
         script.env("CHROMIUM", &self.chromium).env("BROWSER_PACKAGES", &self.packages);
         script.stdout(Stdio::piped()).stderr(Stdio::inherit()).kill_on_drop(true);
         script
+    }
+
+    /// Runs a script of `tests/python` that starts its own nodes and looks at them in this browser.
+    async fn run_python(&self, python: &Path, name: &str, arguments: &[&str], limit: Duration) -> anyhow::Result<()> {
+        let program = starling_binary()?;
+        let folder = program.parent().context("a program lies in a folder")?;
+        let mut script = Command::new(python);
+        script.arg(repository().join("tests/python").join(name)).args(arguments);
+        script.env("PATH", format!("{}:{}", folder.display(), std::env::var("PATH")?));
+        script.env("CHROMIUM", &self.chromium).env("BROWSER_PACKAGES", &self.packages).kill_on_drop(true);
+        let status =
+            tokio::time::timeout(patience(limit), script.status()).await.context("the script did not end")??;
+        ensure!(status.success(), "{name}: {status}");
+        Ok(())
     }
 
     /// Runs a script to its end. It prints a JSON line for each check.
@@ -131,6 +146,7 @@ async fn each_page_says_what_the_node_says() -> anyhow::Result<()> {
     let mut facts = facts;
     facts["link"] = link(&mesh, 0, &[]).await?.into();
     facts["third"] = link(&mesh, 0, &[]).await?.into();
+    facts["fourth"] = link(&mesh, 0, &[]).await?.into();
     browser.run("made.mjs", &facts).await?;
 
     // Commands write pages too, as files.
@@ -144,6 +160,30 @@ async fn each_page_says_what_the_node_says() -> anyhow::Result<()> {
     browser.run("files.mjs", &json!({ "link": files[0]["link"], "files": files })).await?;
     mesh.passed();
     Ok(())
+}
+
+#[tokio::test]
+async fn episodes_of_several_stores_are_listed_in_whole_groups() -> anyhow::Result<()> {
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    browser.run_python(&python()?, "dashboard_episodes.py", &["7", "20"], LIMIT).await
+}
+
+#[tokio::test]
+#[ignore = "runs 100,000 episodes"]
+async fn a_step_of_a_long_job_appears_within_two_seconds() -> anyhow::Result<()> {
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    browser.run_python(&python()?, "dashboard_episodes.py", &["200", "125"], ACCEPTANCE_LIMIT).await
+}
+
+#[tokio::test]
+#[ignore = "trains SmolLM2"]
+async fn two_forks_of_a_real_model_gain_and_share_a_chart() -> anyhow::Result<()> {
+    let name = "SmolLM2-135M-Instruct";
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    let Some(python) = starling_fixtures::engine_python() else { return Ok(()) };
+    let Some(models) = starling_fixtures::models(name) else { return Ok(()) };
+    let base = models.join(name).display().to_string();
+    browser.run_python(&python, "forks_real_model.py", &[&base], ACCEPTANCE_LIMIT).await
 }
 
 #[tokio::test]

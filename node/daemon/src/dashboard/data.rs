@@ -16,7 +16,6 @@ use starling_api::routes::PREFIX;
 use starling_api::types::ErrorResponse;
 use starling_api::types::agents::AgentsChange;
 use starling_api::types::members::{MemberChange, MembersRequest};
-use starling_api::types::rollouts::RolloutsQuery;
 use starling_api::units::shortened;
 use starling_protocol::deployment::Change;
 use starling_protocol::job::JobSpec;
@@ -37,12 +36,12 @@ impl Page {
         let (what, rest) = path.split_once(['/', '?']).unwrap_or((path, ""));
         let data = match what {
             "agents" => self.agents(path, quotes).await,
+            "episodes" => to_json(&self.episodes(query(path)?).await?),
             "leader" => self.at_leader(rest, quotes).await,
             "now" => self.now(quotes).await,
             "own" => self.own_work().await,
             "reach" => Ok(self.reach().await),
             "rollouts" if path.starts_with("rollouts/") => self.rollout(rest).await,
-            "rollouts" => self.rollouts(query(path)?).await,
             "specs" => to_json(&self.spec(rest).await?),
             "tasks" if quotes == Quotes::Hidden => {
                 Err(AdminError::new(StatusCode::FORBIDDEN, "this link does not show the text of tasks"))
@@ -77,12 +76,6 @@ impl Page {
         let model = model.parse().map_err(AdminError::bad)?;
         let status = self.node.core.status_at_leader(&model).await.map_err(AdminError::failed)?;
         to_json(&admin::models::view(model, status, quotes))
-    }
-
-    /// The rollouts of this node's store; without any, those that this node ran.
-    async fn rollouts(&self, query: RolloutsQuery) -> Result<Value, AdminError> {
-        let list = admin::rollouts::list(self.node.clone(), query).await?;
-        if list.rollouts.is_empty() { self.own_episodes(list.job).await } else { to_json(&list) }
     }
 
     /// A rollout of this node's store, or one that this node ran.

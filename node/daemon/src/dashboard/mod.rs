@@ -7,6 +7,7 @@ mod assets;
 mod auth;
 mod data;
 mod diff;
+mod episodes;
 pub(crate) mod hide;
 mod images;
 mod now;

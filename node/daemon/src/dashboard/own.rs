@@ -4,13 +4,14 @@ use super::Page;
 use crate::error::AdminError;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use starling_api::types::rollouts::{RolloutEntry, TrainingUse};
+use starling_api::types::rollouts::TrainingUse;
 use starling_api::units::shortened;
 use starling_core::runtime::blocking;
 use starling_gateway::Backend;
 use starling_protocol::rollout::{Rollout, read_rollout};
 use starling_protocol::timeline::fork_causes;
 use starling_protocol::wire::RolloutAnnouncement;
+use starling_protocol::wire::episodes::EpisodeSummary;
 use starling_protocol::{JobId, RolloutId};
 use starling_storage::{Acknowledged, StoreError, acknowledged, rollouts};
 
@@ -25,8 +26,8 @@ const MODELS_ASKED: usize = 8;
 const PAGE: usize = 1024;
 
 impl Page {
-    /// The answer of `GET /rollouts` for episodes that this node ran.
-    pub(super) async fn own_episodes(&self, job: JobId) -> Result<Value, AdminError> {
+    /// Some of the episodes that this node ran.
+    pub(super) async fn own_episodes(&self, job: JobId) -> Result<Vec<EpisodeSummary>, AdminError> {
         let store = self.node.core.store().clone();
         let search = move || -> Result<Vec<Acknowledged>, StoreError> {
             let (mut found, mut last) = (Vec::new(), None);
@@ -43,18 +44,7 @@ impl Page {
             Ok(found)
         };
         let found = blocking(search).await.map_err(AdminError::failed)?.map_err(AdminError::failed)?;
-        let found = self.fetch(found).await;
-        let ids = found.iter().map(|(id, _)| *id).collect();
-        let trained = match found.first() {
-            Some((_, first)) => self.node.core.trained(&first.model, ids).await.ok(),
-            None => None,
-        };
-        let trained = trained.unwrap_or_default().into_iter().chain(std::iter::repeat(None));
-        let list = found
-            .into_iter()
-            .zip(trained)
-            .map(|((id, rollout), consumed_by)| RolloutEntry::new(id, rollout, consumed_by));
-        Ok(shortened(json!({ "job": job, "own": true, "rollouts": list.collect::<Vec<_>>() })))
+        Ok(self.fetch(found).await.into_iter().map(|(id, rollout)| EpisodeSummary::new(id, rollout)).collect())
     }
 
     /// An episode that this node holds or ran itself, or that a holder lets it read.

@@ -59,7 +59,7 @@ impl Page {
         };
         read.await.map_err(|error: TaskReadError| {
             tracing::debug!(%error, "the dashboard cannot read a task set");
-            AdminError::missing("no node provides the job's tasks, which are deleted an hour after the job has ended")
+            AdminError::missing("no node provides the job's tasks, which are deleted once its model trains a later job")
         })
     }
 }

@@ -5,7 +5,7 @@ import { figure } from "./format.js";
 import { BASE } from "./session.js";
 
 /**
- * @typedef {{ label: string, values: (number | null)[], dashed?: boolean, dots?: boolean, low?: (number | null)[], high?: (number | null)[] }} Curve
+ * @typedef {{ label: string, values: (number | null)[], dots?: boolean, low?: (number | null)[], high?: (number | null)[] }} Curve
  * @typedef {{ name: string, x: number[], curves: Curve[], height?: number, min?: number, max?: number }} Drawing
  */
 
@@ -15,6 +15,8 @@ matchMedia("(prefers-color-scheme: dark)").addEventListener("change", () => {
   for (const draw of drawn) draw();
 });
 
+/** The number of colours for curves in `style.css`. */
+const COLOURS = 8;
 /** Lines that are told apart without colours, too. */
 const DASHES = [[], [6, 4], [2, 3], [10, 3, 2, 3], [14, 4]];
 
@@ -114,17 +116,17 @@ function options({ curves, height, min, max }, element) {
   /** @type {any[]} */
   const bands = [];
   curves.forEach((curve, i) => {
-    const stroke = colour(`curve-${i % 5}`);
+    const stroke = colour(`curve-${i % COLOURS}`);
     if (curve.low) {
       const edge = { stroke: "transparent", spanGaps: true, points: { show: false }, class: "edge" };
       series.push({ label: "from", ...edge }, { label: "to", ...edge });
-      bands.push({ series: [series.length - 1, series.length - 2], fill: colour(`band-${i % 5}`) });
+      bands.push({ series: [series.length - 1, series.length - 2], fill: colour(`band-${i % COLOURS}`) });
     }
     series.push({
       label: curve.label,
       stroke: curve.dots ? "transparent" : stroke,
       width: 2,
-      dash: curve.dashed ? [4, 4] : DASHES[i % DASHES.length],
+      dash: DASHES[i % DASHES.length],
       spanGaps: true,
       points: { show: !!curve.dots, size: 9, fill: stroke, stroke },
       value: newest,

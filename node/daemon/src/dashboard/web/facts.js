@@ -152,6 +152,11 @@ export function apart(views) {
   return all.sort((a, b) => b.by.length - a.by.length);
 }
 
+/** When an evaluation took place, with steps counted as in the job's charts. @param {any} job @param {any} phase */
+export function evaluatedWhen(job, phase) {
+  return typeof phase === "string" ? `at the ${phase}` : `after step ${(job.resumes?.steps ?? 0) + phase.step}`;
+}
+
 /** What the episodes with each unusual end did. @type {Record<string, string>} */
 export const ENDS = {
   max_turns: "reached the turn limit",

@@ -15,8 +15,8 @@ export function lacking(model) {
 }
 
 /**
- * The steps of `model` from version `from` on, as far as they are here. Fetches newer ones if `newest`, which grows with
- * the versions, is greater than before, and calls `changed` when they came.
+ * The steps of `model` from version `from` on, as far as they are here. Fetches newer ones if `newest`, which changes
+ * with each version, is not what it was, and calls `changed` when they came.
  * @param {string} model @param {number | null | undefined} newest @param {number} from @param {() => void} changed
  * @returns {any[]}
  */
@@ -26,7 +26,7 @@ export function steps(model, newest, from, changed) {
     known = { steps: known?.steps ?? [], from, asked: -1, busy: false };
     models.set(model, known);
   }
-  if (newest && newest > known.asked && !known.busy) void load(model, known, newest, changed);
+  if (newest && newest !== known.asked && !known.busy) void load(model, known, newest, changed);
   return known.steps;
 }
 

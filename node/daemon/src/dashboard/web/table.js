@@ -30,8 +30,8 @@ const AHEAD = "800px 0px";
  * @template Row
  * @param {import("./parts.js").View} view
  * @param {{
- *   name: string, rows: Row[], key: (row: Row) => string, words: (row: Row) => string, columns: Column<Row>[],
- * }} table  `words` has the text that the filter searches
+ *   name: string, rows: Row[], key: (row: Row) => string, words?: (row: Row) => string, columns: Column<Row>[],
+ * }} table  `words` has the text that the filter searches; without it, the table has no filter
  */
 export function table(view, { name, rows, key, words, columns }) {
   const state = kept(view, name, () => begin(view));
@@ -41,7 +41,7 @@ export function table(view, { name, rows, key, words, columns }) {
     view.redraw();
   };
   const wanted = state.filter.toLowerCase();
-  const shown = wanted ? rows.filter((row) => words(row).toLowerCase().includes(wanted)) : rows;
+  const shown = words && wanted ? rows.filter((row) => words(row).toLowerCase().includes(wanted)) : rows;
   const by = columns[state.sort]?.by;
   const sorted = by ? order(shown, by, state.down) : shown;
   const cells = (/** @type {Row} */ row) =>
@@ -68,7 +68,8 @@ export function table(view, { name, rows, key, words, columns }) {
     );
   });
   return [
-    (rows.length > 10 || state.filter) &&
+    words &&
+      (rows.length > 10 || state.filter) &&
       h(
         "label",
         { class: "filter", key: `filter ${name}` },

@@ -2,7 +2,9 @@
 
 import { h } from "../dom.js";
 
-const ALL = "all";
+export const ALL = "all";
+/** Episodes with other ends are retried, and have no rollout. */
+const STORED_ENDS = ["done", "truncated", "max_turns", "max_tokens", "context", "prompt_too_long"];
 
 /**
  * A menu whose choice is kept in the view's state under `name`.
@@ -13,7 +15,7 @@ export function choose(view, name, label, options) {
     view.state[name] = event.target.value;
     view.redraw();
   };
-  const entries = [ALL, ...options].map((value) => h("option", { value, key: value }, value));
+  const entries = [ALL, ...options].map((value) => h("option", { value, key: value, selected: value === view.state[name] }, value));
   return h("label", { key: name }, h("span", null, label), h("select", { onchange }, entries));
 }
 
@@ -22,11 +24,9 @@ export function isChosen({ state }, name, value) {
   return !state[name] || state[name] === ALL || state[name] === value;
 }
 
-/** The menus for the episodes' ends and tool errors. @param {import("../parts.js").View} view @param {any[]} episodes */
-export function episodeFilters(view, episodes) {
-  const ends = [...new Set(episodes.map((episode) => episode.end).filter(Boolean))].sort();
-  const countsErrors = episodes.some((episode) => typeof episode.tool_failures === "number");
-  return [choose(view, "end", "End", ends), countsErrors && choose(view, "errors", "Tool errors", ["some", "none"])];
+/** The menus for the episodes' ends and tool errors. @param {import("../parts.js").View} view */
+export function episodeFilters(view) {
+  return [choose(view, "end", "End", STORED_ENDS), choose(view, "errors", "Tool errors", ["some", "none"])];
 }
 
 /** @param {import("../parts.js").View} view @param {any} episode */

@@ -1,27 +1,36 @@
 // What do good and bad episodes have in common?
 
 import { h } from "../dom.js";
-import { ENDS } from "../facts.js";
+import { ENDS, evaluatedWhen, sentence } from "../facts.js";
 import { clock, count, figure, short, version } from "../format.js";
-import { empty, headline, section } from "../parts.js";
-import { get } from "../session.js";
+import { empty, headline, section, sign } from "../parts.js";
 import { table } from "../table.js";
 import { preview, taskOf } from "../tasks.js";
-import { choose, episodeFilters, isChosen, matches } from "./episode_filters.js";
+import { ALL, choose, episodeFilters, isChosen, matches } from "./episode_filters.js";
+import { Search } from "./episode_search.js";
+import { spec } from "./settings.js";
+
+/**
+ * @typedef {import("../parts.js").View} View
+ * @typedef {import("./episode_search.js").Group} Group
+ */
 
 export const episodes = { title: "Episodes", paths: () => ["jobs"], view };
 
-/** Episodes in an answer; more would take seconds to read. */
-const MOST = 2000;
 /** The more a circle is filled, the better the reward, from the set's lowest to its highest. */
 const FILLS = ["○", "◔", "◑", "◕", "●"];
 const UNSCORED = "◌";
+const KINDS = { mixed: "rewards differ", low: "all at the lowest", high: "all at the highest", unscored: "none" };
+const TRAINED = "training";
+const NOT_TRAINED = "not trained";
+/** The names of the menus in the view's state. */
+const MENUS = ["use", "set", "kind", "end", "errors"];
 
-/** @param {import("../parts.js").View} view */
+/** @param {View} view */
 function view(view) {
   const jobs = (view.told("jobs")?.jobs ?? []).filter((/** @type {any} */ j) => j.job);
   const job =
-    jobs.find((/** @type {any} */ j) => j.job === view.args[0]) ??
+    jobs.find((/** @type {any} */ j) => j.job === (view.args[0] ?? view.state.job)) ??
     jobs.find((/** @type {any} */ j) => !j.end) ??
     jobs[jobs.length - 1];
   if (!job) {
@@ -30,10 +39,11 @@ function view(view) {
       empty("Clients run them for jobs.", "`starling job submit job.toml` submits one."),
     ];
   }
-  const { rollouts, failed, own } = load(view, job);
+  // The page stays with its job when that one ends.
+  view.state.job = job.job;
   const chosen = h(
     "label",
-    { class: "filter", key: "job" },
+    { key: "job" },
     h("span", null, "Job"),
     h(
       "select",
@@ -50,147 +60,180 @@ function view(view) {
     ),
   );
   const title = `Episodes of ${job.name ?? short(job.job)}`;
-  if (!rollouts)
-    return [headline({ tone: failed ? "look" : "calm", text: title, why: failed ?? "Reading them …" }), chosen];
-  if (!rollouts.length) {
-    const text = "This node has not run any episodes yet, and stores none from other nodes.";
-    return [headline({ tone: "calm", text: title }), chosen, empty(text)];
-  }
-  const groups = grouped(rollouts);
-  const taught = groups.filter((group) => group.low < group.high).length;
-  const most = own
-    ? `${count(rollouts.length, "episode")} that this node ran`
-    : `${rollouts.length === MOST ? `The first ${count(MOST, "episode")} by id` : count(rollouts.length, "episode")} on this node`;
+  if (job.error) return [headline({ tone: "look", text: title, why: sentence(job.error) }), chosen];
+  const search = currentSearch(view, job);
+  const button = (/** @type {string} */ text, /** @type {() => void} */ onclick) =>
+    !search.busy && h("p", { key: text }, h("button", { type: "button", onclick }, text));
+  const showMore = () => {
+    view.state.follows = false;
+    void search.more();
+  };
+  const isOutdated = !view.state.follows && view.state.progress !== progressOf(job);
   return [
-    headline({
-      tone: "calm",
-      text: title,
-      why: `${most}, in ${count(groups.length, "group")}. In ${taught} of these groups the rewards differ, which gives a training signal.`,
-    }),
-    chosen,
-    filters(view, groups),
-    section(
-      "Tasks",
-      rows(
-        view,
-        job,
-        groups.filter((group) => fits(view, group)),
-      ),
-    ),
+    headline({ tone: "calm", text: title, why: summary(search) }),
+    h("div", { class: "filters", key: "scope" }, chosen, scopeFilters(view, job)),
+    h("div", { class: "filters", key: "filters" }, filters(view, job)),
+    gaps(search).map((text) => h("p", { key: text }, sign("look"), ` ${text}`)),
+    isOutdated && button("Include the newest steps", () => change(view, { choices: undefined })),
+    search.groups.length > 0 && section("Groups", rows(view, job, search)),
+    !search.isComplete && button(search.failed ? "Try again" : "Show more", showMore),
     h(
       "p",
       { class: "soft", key: "legend" },
       `A task's link shows its group side by side. ` +
         `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest. ` +
-        `${UNSCORED} got no reward from its agent, and is left out of this page's means.`,
+        `${UNSCORED} got no reward from its agent, and is left out of this page's means. Grey ones do not match the filters.`,
     ),
   ];
 }
 
-/** Reads the episodes again after each step. @param {import("../parts.js").View} view @param {any} job */
-function load(view, job) {
+/** @param {View} view @param {Record<string, unknown>} news */
+function change(view, news) {
+  Object.assign(view.state, news);
+  view.redraw();
+}
+
+/** Changes whenever the job has further episodes to show. @param {any} job */
+function progressOf(job) {
+  return `${job.steps} ${job.evaluations.length} ${job.end}`;
+}
+
+/** The page numbers steps as the job's charts do. @param {any} job @returns {number} */
+function stepsBefore(job) {
+  return job.resumes?.steps ?? 0;
+}
+
+/**
+ * Starts a search when the filters change. Only the unfiltered list follows new steps, as a search may read the whole job.
+ * @param {View} view @param {any} job @returns {Search}
+ */
+function currentSearch(view, job) {
   const { state } = view;
-  const wanted = `${job.job} ${job.steps}`;
-  if (state.wanted !== wanted && !state.busy) {
-    Object.assign(state, { wanted, busy: true });
-    get(`data/rollouts?job=${job.job}&limit=${MOST}`)
-      .then(({ rollouts, own }) => Object.assign(state, { rollouts, own, failed: undefined }))
-      .catch((error) => Object.assign(state, { failed: error.message }))
-      .finally(() => {
-        state.busy = false;
-        view.redraw();
-      });
+  const values = [state.step, state.text, ...MENUS.map((name) => (state[name] === ALL ? "" : state[name]))];
+  const choices = [job.job, ...values].join("\n");
+  const isChanged = state.choices !== choices;
+  const progress = progressOf(job);
+  if (isChanged || (state.follows && state.progress !== progress && !state.newest.busy)) {
+    if (state.newest) state.newest.cancelled = true;
+    const search = new Search(job, scope(view, job), (group) => fits(view, job, group), view.redraw);
+    Object.assign(state, { choices, progress, newest: search, follows: !values.some(Boolean) });
+    if (isChanged) state.shown = search;
+    // After a step, the former rows stay until the new ones are complete.
+    void search.more().then(() => state.follows && !search.cancelled && change(view, { shown: search }));
   }
-  return /** @type {{ rollouts?: any[], failed?: string, own?: boolean }} */ (state);
+  return state.shown;
 }
 
-/** Episodes by their group, or by their task in an evaluation. @param {any[]} rollouts */
-function grouped(rollouts) {
-  /** @type {Map<string, { key: string, task: any, use: string, list: any[], low: number, high: number, mean: number }>} */
-  const groups = new Map();
-  for (const r of rollouts) {
-    const use =
-      r.consumed_by !== null ? `version ${version(r.consumed_by)}` : r.purpose !== "train" ? "evaluation" : "not yet";
-    const key = `${r.task.set} ${r.task.id} ${use} ${JSON.stringify(r.purpose.eval?.phase ?? r.group)}`;
-    const group = groups.get(key) ?? { key, task: r.task, use, list: [], low: 0, high: 0, mean: 0 };
-    group.list.push(r);
-    groups.set(key, group);
-  }
-  for (const group of groups.values()) {
-    const rewards = group.list.filter((r) => !r.unscored).map((r) => r.reward);
-    group.list.sort((a, b) => a.reward - b.reward || a.started - b.started);
-    group.low = Math.min(...rewards);
-    group.high = Math.max(...rewards);
-    group.mean = rewards.reduce((sum, r) => sum + r, 0) / rewards.length;
-  }
-  return [...groups.values()].sort((a, b) => newest(b) - newest(a));
+/** @param {View} view @param {any} job @returns {import("./episode_search.js").Scope} */
+function scope(view, job) {
+  const newest = isChosen(view, "use", TRAINED) ? job.steps : 0;
+  if (!view.state.step || !newest) return { newest, oldest: 1, untrained: view.state.use !== TRAINED };
+  const step = Math.floor(view.state.step) - stepsBefore(job);
+  return { newest: Math.min(step, newest), oldest: Math.max(step, 1), untrained: false };
 }
 
-/** @param {{ list: any[] }} group */
-function newest(group) {
-  return Math.max(...group.list.map((r) => r.started));
+/** @param {Search} search */
+function summary({ busy, groups, read, isComplete }) {
+  if (busy) return `Reading them … ${count(read, "episode")} so far.`;
+  const found = `Found ${count(groups.length, "group")} among ${isComplete ? "" : "the newest "}${count(read, "episode")}.`;
+  const mixed = groups.filter((group) => group.low < group.high).length;
+  return groups.length ? `${found} The rewards differ in ${mixed}.` : found;
 }
 
-const KINDS = { mixed: "rewards differ", low: "all at the lowest", high: "all at the highest", unscored: "none" };
+/** What the list lacks, and why. @param {Search} search @returns {string[]} */
+function gaps({ failed, own, missing, unreachable, unknownSteps }) {
+  return [
+    failed && sentence(`the search has stopped: ${failed}`),
+    own && "No server lists the job's episodes for this node, so these are only some of those that it ran.",
+    missing && `No responding node stores ${count(missing, "further episode")}. By default, nodes delete episodes after a day.`,
+    unreachable.size && `These nodes did not respond: ${[...unreachable].map(short).join(", ")}.`,
+    unknownSteps && `No responding node has a record of ${count(unknownSteps, "step")}.`,
+  ].flatMap((text) => text || []);
+}
 
-/** @param {import("../parts.js").View} view @param {any[]} groups */
-function filters(view, groups) {
-  const episodes = groups.flatMap((group) => group.list);
-  const of = (/** @type {(r: any) => string} */ read) => [...new Set(episodes.map(read))].sort();
-  return h("div", { class: "filters", key: "filters" }, [
-    choose(view, "set", "Set", of((r) => r.task.set)),
-    choose(view, "agent", "Agent", of((r) => r.agent)),
+/** A field whose text is kept in the view's state. @param {View} view @param {string} name @param {string} label @param {object} props */
+function field(view, name, label, props) {
+  const oninput = (/** @type {any} */ event) => change(view, { [name]: event.target.value });
+  return h("label", { key: name }, h("span", null, label), h("input", { ...props, oninput }));
+}
+
+/** @param {View} view @param {any} job */
+function scopeFilters(view, job) {
+  const evaluations = job.evaluations.map((/** @type {any} */ evaluation) => useOf(job, evaluation)).reverse();
+  const min = stepsBefore(job) + 1;
+  const max = stepsBefore(job) + job.steps;
+  const disabled = !job.steps || !isChosen(view, "use", TRAINED);
+  return [
+    choose(view, "use", "Use", [TRAINED, NOT_TRAINED, ...evaluations]),
+    field(view, "step", "Step", { type: "number", min, max, disabled, placeholder: job.steps > 0 && `${min}–${max}` }),
+  ];
+}
+
+/** @param {View} view @param {any} job */
+function filters(view, job) {
+  const sets = (spec(view, job).value?.tasks ?? []).map((/** @type {any} */ set) => set.name);
+  return [
+    field(view, "text", "Task id or agent", { type: "search" }),
+    sets.length > 1 && choose(view, "set", "Set", sets),
     choose(view, "kind", "Rewards", Object.values(KINDS)),
-    episodeFilters(view, episodes),
-  ]);
+    episodeFilters(view),
+  ];
 }
 
-/** @param {import("../parts.js").View} view @param {any} episode */
-function isShown(view, episode) {
-  return isChosen(view, "agent", episode.agent) && matches(view, episode);
+/** @param {any} job @param {Partial<Group>} group */
+function useOf(job, group) {
+  if (group.phase) return `evaluation ${evaluatedWhen(job, group.phase)}`;
+  return group.step || group.version ? TRAINED : NOT_TRAINED;
 }
 
-/** @param {import("../parts.js").View} view @param {any} group */
-function fits(view, group) {
+/** @param {View} view @param {any} episode */
+function isMatch(view, episode) {
+  const text = (view.state.text ?? "").trim().toLowerCase();
+  return `${episode.task.id} ${episode.agent}`.toLowerCase().includes(text) && matches(view, episode);
+}
+
+/** @param {View} view @param {any} job @param {Group} group */
+function fits(view, job, group) {
   const level = group.high > 0 ? "high" : "low";
   const kind = group.low < group.high ? "mixed" : group.low === group.high ? level : "unscored";
   return (
+    isChosen(view, "use", useOf(job, group)) &&
     isChosen(view, "set", group.task.set) &&
     isChosen(view, "kind", KINDS[kind]) &&
-    group.list.some((/** @type {any} */ r) => isShown(view, r))
+    group.list.some((episode) => isMatch(view, episode))
   );
 }
 
-/** @param {import("../parts.js").View} view @param {any} job @param {any[]} groups */
-function rows(view, job, groups) {
-  /** @type {Map<string, [number, number]>} */
-  const ranges = new Map();
-  for (const { task, low, high } of groups) {
-    const [from, to] = ranges.get(task.set) ?? [low, high];
-    ranges.set(task.set, [Math.min(from, low), Math.max(to, high)]);
-  }
+/** @param {View} view @param {any} job @param {Search} search */
+function rows(view, job, { groups, ranges }) {
   const dot = (/** @type {any} */ r) => {
     const [low, high] = ranges.get(r.task.set) ?? [0, 1];
     const share = high > low ? (r.reward - low) / (high - low) : r.reward > 0 ? 1 : 0;
-    const reward = r.unscored ? "no reward from its agent" : `reward ${figure(r.reward)}`;
+    const reward = r.reward === null ? "no reward from its agent" : `reward ${figure(r.reward)}`;
     const errors = r.tool_failures && count(r.tool_failures, "tool error");
-    const said = [reward, ENDS[r.end], errors, count(r.turns, "turn"), clock(r.started)].filter(Boolean).join(", ");
+    const said = [reward, ENDS[r.end], errors, count(r.turns, "turn"), r.agent, clock(r.started)].filter(Boolean).join(", ");
     return h(
       "a",
-      { key: r.id, class: "dot", href: `#/episode/${r.id}`, title: said, "aria-label": said },
-      r.unscored ? UNSCORED : FILLS[Math.round(share * 4)],
+      { key: r.id, class: isMatch(view, r) ? "dot" : "dot unmatched", href: `#/episode/${r.id}`, title: said, "aria-label": said },
+      r.reward === null ? UNSCORED : FILLS[Math.round(share * 4)],
     );
   };
+  const use = (/** @type {Group} */ group) => {
+    if (group.step) return `step ${stepsBefore(job) + group.step}`;
+    return group.version ? `version ${version(group.version)}` : useOf(job, group);
+  };
+  const lack = (/** @type {Group} */ { phase, list }) =>
+    !phase && list.length < job.group_size && h("span", { class: "soft" }, `${list.length} of ${job.group_size}`);
   return table(view, {
-    name: "tasks",
+    name: "groups",
     rows: groups,
     key: (group) => group.key,
-    words: (group) => `${group.key} ${group.list.map((/** @type {any} */ r) => r.agent).join(" ")}`,
     columns: [
+      { title: "Use", cell: use, by: (group) => group.step ?? group.version ?? 0 },
       {
         title: "Task",
         cell: (group) => [
-          h("a", { href: `#/group/${group.list.map((/** @type {any} */ r) => r.id).join("/")}` }, group.task.id),
+          h("a", { href: `#/group/${group.list.map((r) => r.id).join("/")}` }, group.task.id),
           h("span", { class: "soft" }, ` ${group.task.set}`),
           view.session.sees_texts && h("div", { class: "preview" }, preview(taskOf(view, job, group.list[0]))),
         ],
@@ -198,11 +241,10 @@ function rows(view, job, groups) {
       },
       {
         title: "Episodes",
-        cell: (group) => h("span", { class: "dots" }, group.list.filter((/** @type {any} */ r) => isShown(view, r)).map(dot)),
+        cell: (group) => [h("span", { class: "dots" }, group.list.map(dot)), lack(group)],
         by: (group) => group.list.length,
       },
       { title: "Mean reward", cell: (group) => figure(group.mean), by: (group) => group.mean, right: true },
-      { title: "Trained", cell: (group) => group.use, by: (group) => group.use },
     ],
   });
 }

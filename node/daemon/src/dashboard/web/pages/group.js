@@ -32,7 +32,7 @@ function view(view) {
       why: `The highest reward comes first.${missing}`,
     }),
     view.session.sees_texts && section("Task", task(taskOf(view, first, first))),
-    h("div", { class: "filters", key: "filters" }, choose(view, "reward", "Reward", rewards), episodeFilters(view, episodes)),
+    h("div", { class: "filters", key: "filters" }, choose(view, "reward", "Reward", rewards), episodeFilters(view)),
     shown.length
       ? h("div", { class: "side-by-side", key: "episodes" }, shown.map((episode) => column(view, episode)))
       : empty("No episode of this group matches the filters."),

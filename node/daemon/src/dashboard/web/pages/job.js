@@ -5,23 +5,25 @@ import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
 import { alarms, falls, learns, phases, progress, sentence, ENDS, runs } from "../facts.js";
 import { count, short, span, took } from "../format.js";
-import { lacking, steps } from "../history.js";
+import { lacking } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
-import { compare, other, rewards, scores } from "./learning.js";
+import { ALL_JOBS, jobLink, knownJobs, ownSteps, runSteps } from "../runs.js";
+import { compared, comparison } from "./comparison.js";
+import { rewards, scores } from "./learning.js";
 import { servers } from "./servers.js";
 import { settings } from "./settings.js";
 import { volunteers } from "./volunteers.js";
 
 export const job = {
   title: "Job",
-  paths: (/** @type {string[]} */ [model]) => ["jobs", `leader/${model}`, "now", "status"],
+  paths: (/** @type {string[]} */ [model]) => [ALL_JOBS, `leader/${model}`, "now", "status"],
   view,
 };
 
 /** @param {import("../parts.js").View} view */
 function view(view) {
   const [model, id] = view.args;
-  const job = (view.told("jobs")?.jobs ?? []).find((/** @type {any} */ j) => j.job === id && j.member !== false);
+  const job = knownJobs(view).get(id);
   const led = view.told(`leader/${model}`);
   const timed = view.told("now")?.running.find((/** @type {any} */ j) => j.job === id);
   if (!job) {
@@ -31,8 +33,8 @@ function view(view) {
       h("a", { href: "#/jobs" }, "All jobs"),
     ];
   }
-  const history = steps(model, led?.version ?? job.steps, 0, view.redraw);
-  const own = history.filter((step) => step.job === id);
+  const own = ownSteps(view, job);
+  const run = runSteps(view, job);
   const sets = [
     ...new Set([
       ...own.flatMap((step) => Object.keys(step.metrics?.reward ?? {})),
@@ -68,7 +70,10 @@ function view(view) {
         sign("look"),
         ` ${sentence(view.error(`leader/${model}`) ?? "Its leader does not respond")}`,
       ),
-    h("p", { key: "episodes" }, h("a", { href: `#/episodes/${job.job}` }, "Its episodes")),
+    relatives(view, job),
+    job.dropped
+      ? h("p", { key: "dropped" }, `Its model ${model} was dropped.`)
+      : h("p", { key: "episodes" }, h("a", { href: `#/episodes/${job.job}` }, "Its episodes")),
     !job.end && view.session.may_act && stop(job),
     section(
       "Does it learn?",
@@ -81,12 +86,12 @@ function view(view) {
           ),
         ),
       loud.map((text) => h("p", { key: text }, sign("look"), ` ${text}`)),
-      own.length > 1
-        ? rewards(own, sets, other(view, job))
+      run.length > 1
+        ? rewards(view, [job, ...compared(view, job)])
         : job.steps > 1
           ? lacking(model)
           : empty("The curve begins with the second step."),
-      own.length > 1 && compare(view, job),
+      run.length > 1 && comparison(view, job),
       scores(job, sets),
     ),
     section(
@@ -101,9 +106,22 @@ function view(view) {
       h("p", { key: "replica", class: "soft" }, "Only the leader stores a replica of the newest weights."),
     servers(view, own),
     led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1)).job === id && volunteers(view, led.volunteers),
-    own.length > 1 && section("Is training stable?", h("div", { class: "small-charts" }, health(own))),
-    own.length > 1 && means(own),
+    run.length > 1 && section("Is training stable?", h("div", { class: "small-charts" }, health(run))),
+    run.length > 1 && means(run),
     section("Settings", settings(view, job)),
+  ];
+}
+
+/** Links to the job that this one resumes, and to those that resume it. @param {import("../parts.js").View} view @param {any} job */
+function relatives(view, job) {
+  const jobs = knownJobs(view);
+  const parent = job.resumes && (jobs.get(job.resumes.job) ?? job.resumes);
+  const children = [...jobs.values()].filter((other) => other.resumes?.job === job.job);
+  const link = (/** @type {any} */ other) => [jobLink(other), other.name !== other.model && ` on ${other.model}`];
+  return [
+    parent && h("p", { key: "parent" }, "It resumes ", link(parent), ` after step ${job.resumes.steps}.`),
+    children.length > 0 &&
+      h("p", { key: "children" }, "It is resumed by ", children.map((child, i) => [i > 0 && ", ", link(child)]), "."),
   ];
 }
 
@@ -118,7 +136,7 @@ function stop(job) {
     confirm({
       title: `Stop ${job.name}?`,
       effect:
-        "It takes no further step, and cannot be resumed. The steps so far stay, and so does the model. The next job of this model begins.",
+        "It takes no further step. The model and the steps so far stay, so you can resume the job later. The next job of this model begins.",
       button: "Stop the job",
       path: `jobs/${job.job}/stop`,
       body: {},
@@ -230,13 +248,13 @@ function episodeMeans(stats, ends) {
   ];
 }
 
-/** Curves of the completions' lengths, of the agent's metrics and of the parts of its rewards. @param {any[]} own */
-function means(own) {
-  const x = own.map((_, i) => i + 1);
+/** Curves of the completions' lengths, of the agent's metrics and of the parts of its rewards. @param {any[]} run */
+function means(run) {
+  const x = run.map((step) => step.number);
   /** @type {Map<string, (number | null)[]>} */
   const all = new Map();
-  const ends = Object.keys(ENDS).filter((end) => own.some(({ metrics }) => metrics?.episode_stats?.ends[end]));
-  own.forEach(({ metrics }, step) => {
+  const ends = Object.keys(ENDS).filter((end) => run.some(({ metrics }) => metrics?.episode_stats?.ends[end]));
+  run.forEach(({ metrics }, step) => {
     const stats = metrics?.rollout_stats;
     if (!stats) return;
     const named = [
@@ -252,7 +270,7 @@ function means(own) {
     ];
     for (const [title, mean] of named) {
       // Agents may invent names without end, and each chart costs memory.
-      if (!all.has(title) && all.size < 64) all.set(title, Array(own.length).fill(null));
+      if (!all.has(title) && all.size < 64) all.set(title, Array(run.length).fill(null));
       all.get(title)?.splice(step, 1, mean);
     }
   });
@@ -267,11 +285,11 @@ function means(own) {
   return all.size > 0 && section("What do the episodes report?", h("div", { class: "small-charts" }, figures));
 }
 
-/** @param {any[]} own */
-function health(own) {
-  const x = own.map((_, i) => i + 1);
+/** @param {any[]} run */
+function health(run) {
+  const x = run.map((step) => step.number);
   // A step that trained nothing measured nothing: its zeros would look like a collapse.
-  const measured = own.map((step) => (step.metrics?.trained_tokens ? step.metrics : null));
+  const measured = run.map((step) => (step.metrics?.trained_tokens ? step.metrics : null));
   if (measured.filter(Boolean).length < 2) return empty("Fewer than two steps have trained.");
   return HEALTH.map(([key, title, text]) =>
     h(

@@ -1,18 +1,39 @@
 // Which jobs are there, and how far is each?
 
 import { h } from "../dom.js";
-import { clock, count, short } from "../format.js";
+import { mean } from "../facts.js";
+import { UNKNOWN, clock, count, short } from "../format.js";
 import { bar, empty, headline, sign } from "../parts.js";
+import { ALL_JOBS, jobLink } from "../runs.js";
 import { table } from "../table.js";
 
-export const jobs = { title: "Jobs", paths: () => ["jobs"], view };
+export const jobs = { title: "Jobs", paths: () => [ALL_JOBS], view };
 
-/** @param {any} job */
-const href = (job) => `#/job/${encodeURIComponent(job.model)}/${job.job}`;
+/**
+ * The mean over the task sets of a job's best evaluation. A lower loss is better, so it sorts by its negation.
+ * @param {any} job @returns {{ text: string, merit: number }}
+ */
+function bestScore(job) {
+  const best = job.evaluations?.find((/** @type {any} */ evaluation) => evaluation.version === job.best);
+  /** @type {any[]} */
+  const scores = Object.values(best?.scores ?? {});
+  const losses = scores.flatMap((score) => score.loss ?? []);
+  if (losses.length) return { text: `loss ${mean(losses).mean.toFixed(3)}`, merit: -mean(losses).mean };
+  const rewards = scores.flatMap((score) => (score.samples ? score.mean : score.greedy_samples ? score.greedy_mean : null) ?? []);
+  if (!rewards.length) return { text: UNKNOWN, merit: -Infinity };
+  const divergences = scores.flatMap((score) => score.teacher_kl ?? []);
+  const teacher = divergences.length ? `, KL ${mean(divergences).mean.toFixed(3)}` : "";
+  return { text: mean(rewards).mean.toFixed(3) + teacher, merit: mean(rewards).mean };
+}
+
+/** @param {string | null | undefined} node */
+function byNode(node) {
+  return node && h("div", { class: "soft" }, `by ${short(node)}`);
+}
 
 /** @param {import("../parts.js").View} view */
 function view(view) {
-  const listed = (view.told("jobs")?.jobs ?? []).filter((/** @type {any} */ j) => j.job);
+  const listed = (view.told(ALL_JOBS)?.jobs ?? []).filter((/** @type {any} */ j) => j.job);
   if (!listed.length) {
     return [
       headline({ tone: "calm", text: "No job was submitted yet." }),
@@ -38,11 +59,15 @@ function view(view) {
       name: "jobs",
       rows: [...listed].reverse(),
       key: (j) => j.job,
-      words: (j) => [j.name, j.model, j.job, state(j)].join(" "),
+      words: (j) => [j.name, j.model, j.job, state(j), j.submitted_by, j.stopped_by, j.dropped ? "dropped" : ""].join(" "),
       columns: [
-        { title: "Job", cell: (j) => h("a", { href: href(j) }, j.name ?? short(j.job)), by: (j) => j.name ?? "" },
-        { title: "Model", cell: (j) => j.model, by: (j) => j.model },
-        { title: "State", cell: (j) => (state(j) === "running" ? [sign("good"), " running"] : state(j)), by: state },
+        { title: "Job", cell: jobLink, by: (j) => j.name ?? "" },
+        { title: "Model", cell: (j) => [j.model, j.dropped && h("div", { class: "soft" }, "dropped")], by: (j) => j.model },
+        {
+          title: "State",
+          cell: (j) => (state(j) === "running" ? [sign("good"), " running"] : [state(j), byNode(j.stopped_by)]),
+          by: state,
+        },
         {
           title: "Steps",
           cell: (j) =>
@@ -51,9 +76,10 @@ function view(view) {
               : [bar(j.steps, j.of, `${j.steps} of ${j.of}`), ` ${j.steps} of ${j.of}`],
           by: (j) => (j.steps ?? 0) / (j.of || 1),
         },
+        { title: "Best score", cell: (j) => bestScore(j).text, by: (j) => bestScore(j).merit, right: true },
         {
           title: "Submitted",
-          cell: (j) => (j.submitted ? clock(j.submitted) : "not reported"),
+          cell: (j) => (j.submitted ? [clock(j.submitted), byNode(j.submitted_by)] : "not reported"),
           by: (j) => j.submitted ?? 0,
         },
       ],

@@ -1,134 +1,98 @@
-// A job's rewards: its curves, another job laid over them, and its scores on held-out tasks.
+// A job's rewards: its curves, other jobs laid over them, and its scores on held-out tasks.
 
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
-import { mean, unusualEnds } from "../facts.js";
-import { short } from "../format.js";
-import { steps } from "../history.js";
+import { evaluatedWhen, mean, unusualEnds } from "../facts.js";
 import { empty } from "../parts.js";
-import { spec } from "./settings.js";
+import { ancestry, jobLabel, knownJobs, runSteps } from "../runs.js";
 
 /** Steps on each side of one whose mean makes its point of the curve. */
 const AROUND = 4;
 /** Fewer steps are not averaged. */
 const NEAR_MIN = 3;
+/** A chart of several jobs averages one more step on each side for so many steps that it has. */
+const STEPS_PER_NEIGHBOUR = 20;
 
-/** The mean reward of a set around each step, with its interval. @param {any[]} steps @param {string} set @param {number} len */
-function curve(steps, set, len) {
-  const values = Array.from({ length: len }, (_, i) => steps[i]?.metrics?.reward?.[set] ?? null);
-  const around = values.map((value, i) => {
-    const near = values.slice(Math.max(0, i - AROUND), i + AROUND + 1).filter((v) => v !== null);
-    return value === null || near.length < NEAR_MIN ? null : mean(near);
-  });
-  const edge = (/** @type {number} */ side) => around.map((m) => (m ? m.mean + side * m.half : null));
-  return { values: around.map((m, i) => (m ? m.mean : values[i])), low: edge(-1), high: edge(1) };
+/**
+ * The part of a chart that one job's steps make. `steps` also has those of its ancestors.
+ * @typedef {{ job: any, steps: any[] }} Segment
+ * @typedef {(metrics: any) => number | null | undefined} Measure
+ */
+
+/** The chosen jobs, and their ancestors as far as they lead to them. @param {import("../parts.js").View} view @param {any[]} chosen @returns {Segment[]} */
+function segments(view, chosen) {
+  const jobs = knownJobs(view);
+  /** @type {Map<any, number>} */
+  const ends = new Map();
+  for (const { job, end } of chosen.flatMap((job) => ancestry(jobs, job))) ends.set(job, Math.max(end, ends.get(job) ?? 0));
+  return [...ends].map(([job, end]) => ({ job, steps: runSteps(view, job).filter((step) => step.number <= end) }));
 }
 
-/** @param {any[]} own @param {string[]} sets @param {{ job: any, steps: any[] } | null} other */
-export function rewards(own, sets, other) {
-  const len = Math.max(own.length, other?.steps.length ?? 0);
+/**
+ * The mean around each of the job's own steps, with its interval.
+ * @param {Segment} segment @param {Measure} measure @param {number} len @param {number} around steps on each side
+ */
+function curve({ job, steps }, measure, len, around) {
+  /** @type {(number | null)[]} */
+  const values = Array(len).fill(null);
+  for (const step of steps) values[step.number - 1] = measure(step.metrics ?? {}) ?? null;
+  const points = values.map((value, i) => {
+    if (value === null || i < (job.resumes?.steps ?? 0)) return null;
+    const near = values.slice(Math.max(0, i - around), i + around + 1).filter((v) => v !== null);
+    return near.length < NEAR_MIN ? { mean: value, half: 0 } : mean(near);
+  });
+  const edge = (/** @type {number} */ side) => points.map((point) => point && point.mean + side * point.half);
+  return { values: edge(0), low: edge(-1), high: edge(1) };
+}
+
+/**
+ * A curve for each job. That of a resumed job begins on its parent's.
+ * @param {Segment[]} all @param {Measure} measure @param {number} len @param {number} around
+ */
+function curvesByJob(all, measure, len, around) {
+  const jobs = all.map((segment) => segment.job);
+  const curves = all.map((segment) => ({ label: jobLabel(segment.job, jobs), values: curve(segment, measure, len, around).values }));
+  jobs.forEach(({ resumes }, i) => {
+    const parent = curves[jobs.findIndex((job) => job.job === resumes?.job)];
+    if (parent && resumes.steps > 0 && resumes.steps <= len) curves[i].values[resumes.steps - 1] = parent.values[resumes.steps - 1];
+  });
+  return curves;
+}
+
+/** One job has its task sets in one chart, and several jobs get a chart for each set. @param {import("../parts.js").View} view @param {any[]} chosen */
+export function rewards(view, chosen) {
+  const all = segments(view, chosen);
+  const len = Math.max(...all.map(({ steps }) => steps.at(-1)?.number ?? 0));
   const x = Array.from({ length: len }, (_, i) => i + 1);
-  const has = (/** @type {any[]} */ steps, /** @type {string} */ set) =>
-    steps.some((step) => typeof step.metrics?.reward?.[set] === "number");
-  const curves = [
-    ...sets.filter((set) => has(own, set)).map((set) => ({ label: set, ...curve(own, set, len) })),
-    ...(other
-      ? sets
-          .filter((set) => has(other.steps, set))
-          .map((set) => ({
-            label: `${set} of ${other.job.name}`,
-            dashed: true,
-            values: curve(other.steps, set, len).values,
-          }))
-      : []),
-  ];
-  if (!curves.length) {
-    const values = own.map((step) => (step.metrics?.trained_tokens ? step.metrics.loss : null));
-    if (values.every((loss) => loss === null)) return empty("No episode that trained had a reward.");
-    const loss = { label: "Loss on transcripts", values };
-    return chart({ name: loss.label, x: x.slice(0, own.length), curves: [loss], height: 280, min: 0 });
+  const own = runSteps(view, chosen[0]);
+  const sets = [...new Set(own.flatMap((step) => Object.keys(step.metrics?.reward ?? {})))].sort();
+  if (!sets.length) {
+    if (!own.some((step) => step.metrics?.trained_tokens)) return empty("No episode that trained had a reward.");
+    const curves = curvesByJob(all, (metrics) => (metrics.trained_tokens ? metrics.loss : null), len, 0);
+    return titled({ name: "Loss on transcripts", x, curves, height: 280, min: 0 });
   }
+  /** @type {(set: string) => Measure} */
+  const reward = (set) => (metrics) => metrics.reward?.[set];
+  const frame = { name: "Reward in training", x, height: 280, min: 0, max: 1 };
+  const isAlone = all.length === 1;
+  // In a short run, a wide mean would hide where its forks part.
+  const around = isAlone ? AROUND : Math.min(AROUND, Math.floor(len / STEPS_PER_NEIGHBOUR));
+  const averaged = Math.min(len, 2 * around + 1);
   const points =
-    own.length < NEAR_MIN
+    averaged < NEAR_MIN
       ? "Each point is the mean reward of one step."
-      : `Each point is the mean of up to ${Math.min(own.length, 2 * AROUND + 1)} steps, with its 95 % interval.`;
+      : `Each point is the mean of up to ${averaged} steps${isAlone ? ", with its 95 % interval" : ""}.`;
   return [
-    chart({ name: "Reward in training", x, curves, height: 280, min: 0, max: 1 }),
+    isAlone
+      ? chart({ ...frame, curves: sets.map((set) => ({ label: set, ...curve(all[0], reward(set), len, around) })) })
+      : sets.map((set) => titled({ ...frame, name: `${frame.name}: ${set}`, curves: curvesByJob(all, reward(set), len, around) })),
     h("p", { class: "soft", key: "legend" }, `${points} Drag to zoom, double-click to see all.`),
   ];
 }
 
-/** The job that is laid over this one. @param {import("../parts.js").View} view @param {any} job */
-export function other(view, job) {
-  const other = (view.told("jobs")?.jobs ?? []).find((/** @type {any} */ j) => j.job === view.state.other);
-  if (!other || other.job === job.job) return null;
-  const history = steps(other.model, other.steps, 0, view.redraw);
-  return { job: other, steps: history.filter((step) => step.job === other.job) };
-}
-
-/** Chooses another job to lay over this one, and says in what their files differ. @param {import("../parts.js").View} view @param {any} job */
-export function compare(view, job) {
-  const others = (view.told("jobs")?.jobs ?? []).filter((/** @type {any} */ j) => j.job !== job.job && j.steps > 0);
-  if (!others.length) return false;
-  const choose = (/** @type {any} */ event) => {
-    const chosen = event.target.value;
-    Object.assign(view.state, { other: chosen, differences: undefined });
-    view.redraw();
-    if (!chosen) return;
-    Promise.all([spec(job), spec(others.find((/** @type {any} */ j) => j.job === chosen))])
-      .then(([a, b]) => (view.state.differences = differences(a, b)))
-      .catch((error) => (view.state.differences = [["their files", error.message, ""]]))
-      .finally(view.redraw);
-  };
-  /** @type {[string, string, string][] | undefined} */
-  const found = view.state.differences;
-  return [
-    h(
-      "label",
-      { class: "filter", key: "compare" },
-      h("span", null, "Compare with"),
-      h(
-        "select",
-        { onchange: choose },
-        h("option", { value: "" }, "no other job"),
-        others.map((/** @type {any} */ j) => h("option", { value: j.job, key: j.job }, `${j.name} (${short(j.job)})`)),
-      ),
-    ),
-    found &&
-      h(
-        "table",
-        { key: "differences", class: "narrow" },
-        h("caption", null, found.length ? "Differences between the job files" : "The job files are the same."),
-        found.length > 0 &&
-          h(
-            "thead",
-            null,
-            h(
-              "tr",
-              null,
-              ["Key", "This job", "The other"].map((title) => h("th", { scope: "col", key: title }, title)),
-            ),
-          ),
-        h(
-          "tbody",
-          null,
-          found.map(([key, a, b]) =>
-            h("tr", { key }, h("th", { scope: "row" }, key), h("td", null, a), h("td", null, b)),
-          ),
-        ),
-      ),
-  ];
-}
-
-/** Values that two specifications do not share, by their path. @param {any} a @param {any} b @param {string} [at] @returns {[string, string, string][]} */
-function differences(a, b, at = "") {
-  const isObject = (/** @type {any} */ v) => typeof v === "object" && v !== null;
-  if (isObject(a) && isObject(b)) {
-    const keys = [...new Set([...Object.keys(a), ...Object.keys(b)])];
-    return keys.flatMap((key) => differences(a[key], b[key], at ? `${at}.${key}` : key));
-  }
-  const text = (/** @type {any} */ v) => (v === undefined ? "–" : JSON.stringify(v).slice(0, 200));
-  return text(a) === text(b) ? [] : [[at, text(a), text(b)]];
+/** @param {import("../chart.js").Drawing} drawing */
+function titled(drawing) {
+  return h("figure", { key: drawing.name }, h("figcaption", null, h("strong", null, drawing.name)), chart(drawing));
 }
 
 /** @param {any} job @param {string[]} sets */
@@ -140,7 +104,6 @@ export function scores(job, sets) {
       { class: "soft", key: "none" },
       "Held-out tasks: not measured. To measure them, add [evaluate] to the job file.",
     );
-  const phase = (/** @type {any} */ p) => (typeof p === "string" ? `at the ${p}` : `after step ${p.step}`);
   const cell = (/** @type {any} */ score) =>
     [
       score?.samples && `${score.mean.toFixed(3)} ± ${score.ci95.toFixed(3)}`,
@@ -156,7 +119,7 @@ export function scores(job, sets) {
     h(
       "tr",
       { key: JSON.stringify(e.phase) },
-      h("th", { scope: "row" }, phase(e.phase) + (e === best ? " (best)" : "")),
+      h("th", { scope: "row" }, evaluatedWhen(job, e.phase) + (e === best ? " (best)" : "")),
       sets.map((set) => h("td", { key: set, class: "right", "data-label": set }, cell(e.scores[set]), ends(e.scores[set]))),
     );
   return h(

@@ -17,22 +17,24 @@ const MAIN = [
   ["Maximum completion tokens", "sampling.max_tokens"],
 ];
 
-/** A job's specification. @param {any} job */
-export const spec = (job) => get(`data/specs/${job.job}/${encodeURI(job.model)}`);
-
-/** @param {import("../parts.js").View} view @param {any} job */
-export function settings(view, job) {
-  const read = kept(view, "settings", () => {
-    /** @type {{ all?: Map<string, string>, failed?: string }} */
+/** A job's specification, which is fetched once. @param {import("../parts.js").View} view @param {any} job */
+export function spec(view, job) {
+  return kept(view, `spec ${job.job}`, () => {
+    /** @type {{ value?: any, failed?: string }} */
     const read = {};
-    spec(job)
-      .then((spec) => Object.assign(read, { all: new Map(flat(spec, "")) }))
+    get(`data/specs/${job.job}/${encodeURI(job.model)}`)
+      .then((value) => Object.assign(read, { value }))
       .catch((error) => Object.assign(read, { failed: error.message }))
       .finally(view.redraw);
     return read;
   });
-  if (!read.all) return empty(read.failed ? sentence(read.failed) : "Reading them …");
-  const { all } = read;
+}
+
+/** @param {import("../parts.js").View} view @param {any} job */
+export function settings(view, job) {
+  const read = spec(view, job);
+  if (!read.value) return empty(read.failed ? sentence(read.failed) : "Reading them …");
+  const all = new Map(flat(read.value, ""));
   return [
     facts(MAIN.map(([name, path]) => [name, all.get(path) ?? false])),
     h("details", { key: "all" }, h("summary", null, "All settings"), facts([...all])),

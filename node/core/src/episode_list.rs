@@ -1,0 +1,183 @@
+//! Lists a job's episodes across the mesh. The steps name their rollouts, so no store needs a further index.
+
+use crate::NodeCore;
+use crate::questions::QuestionError;
+use crate::runtime::blocking;
+use futures::stream::{FuturesUnordered, StreamExt};
+use starling_protocol::rollout::read_rollout;
+use starling_protocol::wire::episodes::{EpisodeSummary, EpisodesCall, EpisodesReply};
+use starling_protocol::wire::{MEETING_REVISION, ModelsCall};
+use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId};
+use starling_storage::{Store, StoreError, rollouts, steps};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// An answer takes no further step once it has this many ids, which are 32 KiB, or this many steps.
+const BATCH_IDS: usize = 1024;
+const BATCHES_MAX: usize = 64;
+/// The most summaries in an answer: 512 × about 100 bytes arrive in time at 1 Mbit/s.
+const SUMMARIES_MAX: usize = 512;
+/// A holder reads no further rollout for one answer after this many bytes, so that long episodes do not make it late.
+const READ_LEN_BYTES: usize = 8 << 20;
+/// Whole rollouts that are fetched at once from an older holder: 32 × at most 4 MiB.
+const FETCHED_MAX: usize = 32;
+
+impl NodeCore {
+    /// The rollouts of up to `count` steps of a job, from step `newest` backwards. The list is empty if the members that
+    /// answer have no record of that step, and `None` if no member of the model's group answers.
+    pub async fn batches(&self, model: &ModelName, job: JobId, newest: u64, count: u32) -> Option<Vec<Vec<RolloutId>>> {
+        let mut members = self.models().group_of(model);
+        members.retain(|member| *member != self.node() && self.lists_episodes(*member));
+        members.sort_by_key(|member| !self.transport().is_connected(*member));
+        let own = self.groups().state(model).map(|_| self.node());
+        let mut batches = None;
+        for member in own.into_iter().chain(members) {
+            match self.ask_about_episodes(member, model, EpisodesCall::Batches { job, newest, count }).await {
+                Some(reply) if !reply.batches.is_empty() => return Some(reply.batches),
+                // A member that got a snapshot lacks the steps before it.
+                Some(_) => batches = Some(Vec::new()),
+                None => {}
+            }
+        }
+        batches
+    }
+
+    /// Summarizes those of `ids` that this node or one of `holders` stores. A holder that fails is removed from the list.
+    pub async fn summaries(
+        &self,
+        model: &ModelName,
+        ids: &[RolloutId],
+        holders: &mut Vec<NodeId>,
+    ) -> BTreeMap<RolloutId, EpisodeSummary> {
+        let mut missing: BTreeSet<RolloutId> = ids.iter().copied().collect();
+        let mut found = BTreeMap::new();
+        let others = holders.iter().copied().filter(|holder| *holder != self.node());
+        let (newer, older): (Vec<_>, Vec<_>) = others.partition(|holder| self.lists_episodes(*holder));
+        for asked in [vec![self.node()], newer, older] {
+            let wanted = &missing.iter().copied().collect::<Vec<_>>();
+            let ask = |holder| async move { (holder, self.summaries_at(holder, model, wanted).await) };
+            let mut answers: FuturesUnordered<_> = asked.into_iter().map(ask).collect();
+            // A dead holder delays nothing as long as the others have replicas.
+            while !missing.is_empty()
+                && let Some((holder, answer)) = answers.next().await
+            {
+                let Some(summaries) = answer else {
+                    holders.retain(|other| *other != holder);
+                    continue;
+                };
+                found.extend(summaries.into_iter().filter(|it| missing.remove(&it.id)).map(|it| (it.id, it)));
+            }
+        }
+        found
+    }
+
+    async fn summaries_at(
+        &self,
+        holder: NodeId,
+        model: &ModelName,
+        mut ids: &[RolloutId],
+    ) -> Option<Vec<EpisodeSummary>> {
+        if !self.lists_episodes(holder) {
+            return self.fetch_and_summarize(holder, ids).await;
+        }
+        let mut summaries = Vec::new();
+        while !ids.is_empty() {
+            let call = EpisodesCall::Summaries(ids.iter().take(SUMMARIES_MAX).copied().collect());
+            let reply = self.ask_about_episodes(holder, model, call).await.filter(|reply| reply.examined > 0)?;
+            ids = ids.get(reply.examined as usize..)?;
+            summaries.extend(reply.summaries);
+        }
+        Some(summaries)
+    }
+
+    async fn fetch_and_summarize(&self, holder: NodeId, ids: &[RolloutId]) -> Option<Vec<EpisodeSummary>> {
+        let mut summaries = Vec::new();
+        let mut answering = vec![holder];
+        for chunk in ids.chunks(FETCHED_MAX) {
+            let fetched = self.rollouts().search(chunk, &mut answering).await;
+            summaries.extend(fetched.into_iter().map(|it| EpisodeSummary::new(it.id, it.rollout)));
+        }
+        (!answering.is_empty()).then_some(summaries)
+    }
+
+    /// Whether the release of `node` knows [`EpisodesCall`].
+    fn lists_episodes(&self, node: NodeId) -> bool {
+        self.membership().of_record(node, |record| record.revision) >= Some(MEETING_REVISION)
+    }
+
+    async fn ask_about_episodes(&self, node: NodeId, model: &ModelName, call: EpisodesCall) -> Option<EpisodesReply> {
+        let model = model.clone();
+        let reply = match node == self.node() {
+            true => self.on_episodes_call(model, call).await,
+            false => self.question(node, &ModelsCall::Episodes { model, call }).await.map(|reply| reply.episodes),
+        };
+        reply.inspect_err(|error| tracing::debug!(node = %node.short(), %error, "cannot list episodes")).ok()
+    }
+
+    pub(crate) async fn on_episodes_call(
+        &self,
+        model: ModelName,
+        call: EpisodesCall,
+    ) -> Result<EpisodesReply, QuestionError> {
+        let store = self.store().clone();
+        Ok(match call {
+            EpisodesCall::Batches { job, newest, count } => {
+                let Some(version) = self.version_of_step(&model, job, newest) else {
+                    return Ok(EpisodesReply::default());
+                };
+                let batches = blocking(move || read_batches(&*store, &model, job, version, count as usize)).await??;
+                EpisodesReply { batches, ..EpisodesReply::default() }
+            }
+            EpisodesCall::Summaries(ids) => blocking(move || read_summaries(&*store, &model, &ids)).await??,
+        })
+    }
+
+    /// A model's jobs train in the order of their submission, so their numbers of steps lead back to any of them.
+    fn version_of_step(&self, model: &ModelName, job: JobId, number: u64) -> Option<PolicyVersion> {
+        let lineage = self.groups().lineage(model)?;
+        let states = self.groups().state(model)?;
+        let state = states.borrow();
+        let mut jobs = state.jobs.iter().skip_while(|other| other.job != job);
+        let later_in_job = jobs.next()?.steps.checked_sub(number)?;
+        Some(lineage.back(state.version, later_in_job + jobs.map(|later| later.steps).sum::<u64>()))
+    }
+}
+
+fn read_batches(
+    store: &dyn Store,
+    model: &ModelName,
+    job: JobId,
+    mut version: PolicyVersion,
+    count: usize,
+) -> Result<Vec<Vec<RolloutId>>, StoreError> {
+    let mut batches = Vec::new();
+    let mut ids = 0;
+    while batches.len() < count.min(BATCHES_MAX) && ids < BATCH_IDS {
+        let Some(step) = steps::step(store, model, version)?.filter(|step| step.job == job) else { break };
+        version = step.parent;
+        ids += step.consumed.len();
+        batches.push(step.consumed);
+    }
+    Ok(batches)
+}
+
+fn read_summaries(store: &dyn Store, model: &ModelName, ids: &[RolloutId]) -> Result<EpisodesReply, StoreError> {
+    let mut reply = EpisodesReply::default();
+    let mut read_bytes = 0;
+    for id in ids.iter().take(SUMMARIES_MAX) {
+        reply.examined += 1;
+        let bytes = match rollouts::get_rollout(store, *id) {
+            Ok(Some(bytes)) => bytes,
+            // The caller asks the other holders, and counts the rollouts that none of them has.
+            Ok(None) | Err(StoreError::Corrupt { .. }) => continue,
+            Err(error) => return Err(error),
+        };
+        // The caller's permission was checked for this model only.
+        let rollout = read_rollout(&bytes).ok().filter(|rollout| rollout.model == *model);
+        reply.summaries.extend(rollout.map(|rollout| EpisodeSummary::new(*id, rollout)));
+        read_bytes += bytes.len();
+        if read_bytes >= READ_LEN_BYTES {
+            break;
+        }
+    }
+    Ok(reply)
+}

@@ -1,0 +1,143 @@
+// Reads a job's episodes from the newest step backwards, and keeps only the groups that match.
+
+import { get } from "../session.js";
+
+/** A search pauses after the step with which it has found this many further groups. */
+const GROUPS_AT_ONCE = 100;
+/** The node returns no more steps at once. */
+const STEPS_MAX = 64;
+
+/**
+ * `phase` is set in an evaluation, and `version` replaces `step` among a node's own episodes.
+ * @typedef {{
+ *   key: string, task: any, step: number | null, version: number | null, phase: any, list: any[],
+ *   low: number, high: number, mean: number, started: number,
+ * }} Group
+ * @typedef {{ newest: number, oldest: number, untrained: boolean }} Scope  the steps to read, and whether the rest follows
+ */
+
+export class Search {
+  /** @type {Group[]} */
+  groups = [];
+  /** The numbers of episodes that were read, and of those that no node gave. */
+  read = 0;
+  missing = 0;
+  /** The number of steps of which no node has a record. */
+  unknownSteps = 0;
+  /** @type {Set<string>} */
+  unreachable = new Set();
+  /** The lowest and the highest reward of each task set, also of groups that do not match. @type {Map<string, [number, number]>} */
+  ranges = new Map();
+  /** @type {string | undefined} */
+  failed;
+  own = false;
+  busy = false;
+  cancelled = false;
+
+  /** @param {any} job @param {Scope} scope @param {(group: Group) => boolean} matches @param {() => void} changed */
+  constructor(job, scope, matches, changed) {
+    this.path = `data/episodes?${new URLSearchParams({ job: job.job, model: job.model })}`;
+    /** What is left to read. */
+    this.left = { ...scope };
+    this.matches = matches;
+    this.changed = changed;
+    this.address = location.hash;
+  }
+
+  get isComplete() {
+    return this.own || (this.left.newest < this.left.oldest && !this.left.untrained);
+  }
+
+  get #isWanted() {
+    return !this.cancelled && this.address === location.hash;
+  }
+
+  /** Goes on until it has found further groups, or has read everything. */
+  async more() {
+    const wanted = this.groups.length + GROUPS_AT_ONCE;
+    this.busy = true;
+    this.failed = undefined;
+    try {
+      // The first step comes alone, so that it appears soon even if its episodes are long.
+      for (let count = 1; this.#isWanted && !this.isComplete && this.groups.length < wanted; count *= 4) {
+        const steps = Math.min(count, STEPS_MAX, this.left.newest - this.left.oldest + 1);
+        await (steps > 0 ? this.#readSteps(steps) : this.#readUntrained());
+      }
+    } catch (error) {
+      this.failed = /** @type {Error} */ (error).message;
+    }
+    this.busy = false;
+    this.changed();
+  }
+
+  /** @param {number} count */
+  async #readSteps(count) {
+    const { batches } = await this.#page(`&step=${this.left.newest}&count=${count}`);
+    if (!batches.length && !this.own) this.unknownSteps += 1;
+    this.left.newest -= batches.length || 1;
+    this.#add(batches);
+  }
+
+  /** These come in the order of their ids, so their groups are whole only after the last page. */
+  async #readUntrained() {
+    const batches = [];
+    let after = null;
+    do {
+      const page = await this.#page(after ? `&after=${after}` : "");
+      batches.push(...page.batches);
+      after = page.next;
+    } while (after && this.#isWanted);
+    this.left.untrained = false;
+    this.#add(batches);
+  }
+
+  /** @param {string} query @returns {Promise<{ batches: any[], next: string | null }>} */
+  async #page(query) {
+    this.changed();
+    const page = await get(this.path + query);
+    if (page.own && this.read > 0) throw new Error("the model's servers do not respond");
+    this.own = page.own;
+    this.missing += page.missing;
+    for (const node of page.unreachable) this.unreachable.add(node);
+    for (const batch of page.batches) this.read += batch.episodes.length;
+    return page;
+  }
+
+  /** @param {any[]} batches */
+  #add(batches) {
+    for (const group of grouped(batches)) {
+      const [low, high] = this.ranges.get(group.task.set) ?? [Infinity, -Infinity];
+      this.ranges.set(group.task.set, [Math.min(low, group.low), Math.max(high, group.high)]);
+      if (this.matches(group)) this.groups.push(group);
+    }
+  }
+}
+
+/** The newest group comes first. @param {any[]} batches @returns {Group[]} */
+function grouped(batches) {
+  /** @type {Map<string, { step: number | null, version: number | null, list: any[] }>} */
+  const members = new Map();
+  for (const { step, version, episodes } of batches) {
+    for (const episode of episodes) {
+      const key = `${step ?? version} ${episode.group_key}`;
+      if (!members.has(key)) members.set(key, { step, version, list: [] });
+      members.get(key)?.list.push(episode);
+    }
+  }
+  const groups = [...members].map(([key, { step, version, list }]) => {
+    const rewards = list.flatMap((episode) => episode.reward ?? []);
+    return {
+      key,
+      step,
+      version,
+      task: list[0].task,
+      phase: list[0].purpose.eval?.phase,
+      list: list.sort((a, b) => a.reward - b.reward || a.started - b.started),
+      low: Math.min(...rewards),
+      high: Math.max(...rewards),
+      mean: rewards.reduce((sum, reward) => sum + reward, 0) / rewards.length,
+      started: Math.max(...list.map((episode) => episode.started)),
+    };
+  });
+  return groups.sort((a, b) => (b.step ?? 0) - (a.step ?? 0) || b.started - a.started);
+}

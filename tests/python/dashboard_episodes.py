@@ -1,0 +1,75 @@
+"""dashboard_episodes.py STEPS GROUPS [PROGRAM]: the dashboard lists a job whose episodes are spread over three servers.
+
+PROGRAM is another release for the third server. `tests/tests/dashboard.rs` runs this script, and provides the browser.
+"""
+
+import json
+import os
+import pathlib
+import subprocess
+import sys
+from typing import Any
+
+from local_pool import MODEL, Node, Pool, until
+
+TESTS = pathlib.Path(__file__).parents[1]
+GROUP_SIZE = 4
+EVALUATED = 8
+# The list shows no tokens, and sampling them would take most of the time.
+AGENT = """
+import json, sys
+for line in sys.stdin:
+    print(json.dumps({"episode": json.loads(line)["episode"], "reward": 1}), flush=True)
+"""
+
+
+def in_browser(script: str, **facts: Any) -> None:
+    subprocess.run(["node", TESTS / "browser" / script], env={**os.environ, "FACTS": json.dumps(facts)}, check=True)
+
+
+def submit(pool: Pool, name: str, steps: int, groups: int) -> str:
+    """Each task trains once. All rewards are equal, so the steps cost little."""
+    job = f"""
+        name = "{name}"
+        model = {{ name = "{MODEL}", from = "embedded" }}
+        steps = {steps}
+        groups_per_step = {groups}
+        group_size = {GROUP_SIZE}
+        replication = 1
+        staleness_max = 0
+        trainer = {{ lora = {{ rank = 1 }} }}
+        evaluate = {{ at_end = true, samples = {EVALUATED} }}
+        tasks = [{{ name = "rows", train = "rows.jsonl", heldout = "heldout.jsonl" }}]
+    """
+    (pool.root / "heldout.jsonl").write_text('{"id": "held-out"}\n')
+    rows = [{"id": f"t{row:06}", "question": f"question {row}"} for row in range(steps * groups)]
+    return pool.submit(job, rows)["job"]
+
+
+def control_api(node: Node) -> dict[str, str]:
+    return {"http": json.loads((node.data / "node.json").read_text())["http"], "token": (node.data / "admin.token").read_text().strip()}
+
+
+def main(steps: int, groups: int, program: str = "starling") -> None:
+    with Pool() as pool:
+        servers = [pool.server(), pool.server(), pool.server(program=program)]
+        (pool.root / "agent.py").write_text(AGENT)
+        client = pool.client(f"{sys.executable} {pool.root / 'agent.py'}", 32)
+        job = submit(pool, "long", steps, groups)
+        submit(pool, "next", 2, 1)
+        untrained = submit(pool, "untrained", 1, 4096)
+        listed = f"rollouts?job={untrained}&limit=8"
+        until("episodes of the last job", lambda: len(servers[0].get(listed).get("rollouts", ())) == 8, 3600)
+        servers[0].run("job", "stop", untrained)
+        # A restarted server has nothing in its caches.
+        servers[1].kill()
+        servers[1].start()
+        for node in (servers[1], client):
+            until("all connections", lambda node=node: len(node.get("status")["connected"]) == 3)
+        links = {"server": servers[1].run("dashboard")["link"], "client": client.run("dashboard", "--read-only")["link"]}
+        sizes = {"steps": steps, "groups": groups, "groupSize": GROUP_SIZE, "evaluated": EVALUATED}
+        in_browser("episodes.mjs", links=links, servers=[*map(control_api, servers)], job=job, untrained=untrained, **sizes)
+
+
+if __name__ == "__main__":
+    main(int(sys.argv[1]), int(sys.argv[2]), *sys.argv[3:])
