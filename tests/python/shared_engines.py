@@ -17,6 +17,7 @@ from guest import Node, until
 from journey import EMBEDDED, REPOSITORY, ROWS, SMALL, Case, starling
 
 EQUIPMENT = REPOSITORY / "tests/python/cuda_stub"
+WORDS = [{"prompt": word} for word in ("Why", "7", "x=", "3+")]
 SOLVER = """name = "solver"
 steps = 2
 tasks = "callers"
@@ -56,7 +57,9 @@ class Cpu(Server):
         engine = ["--engine-python", os.environ["STARLING_TEST_PYTHON_ENGINE"], "--engine-dtype", "f32"]
         self.node = Node(self, self.out, "node", "run", *engine)
         ranks = {"first": 4, "second": 16, "third": 4, "fourth": 16}
-        jobs = [starling.train(model={"name": name, "from": "embedded"}, reward=noise, **self.keys(rank)) for name, rank in ranks.items()]
+        # The gradients of equal completions would cancel, and the model is sure of its sums.
+        varied = {"reward": noise, "group_size": 4, "tasks": WORDS, "sampling": {"max_tokens": 5, "temperature": 2.0}}
+        jobs = [starling.train(model={"name": name, "from": "embedded"}, **self.keys(rank) | varied) for name, rank in ranks.items()]
         with ThreadPoolExecutor(8) as pool:
             self.assertEqual([len(steps) for steps in pool.map(list, jobs)], [2] * 4)
             until(lambda: [it["version"] for it in self.node.status()["serving"]] == [2] * 4)

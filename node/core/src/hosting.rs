@@ -17,7 +17,7 @@ use crate::constraints::Constraints;
 use crate::runtime::{Stopped, blocking, spawn};
 use crate::services::Services;
 use crate::watch;
-use candidate::Place;
+use candidate::LoadDecision;
 use fitness::trainer_of;
 use following::Duty;
 use parking_lot::Mutex;
@@ -254,12 +254,8 @@ impl Hosting {
     /// # Errors
     /// As [`Compute::check_fit`].
     pub fn check_fit(&self, model: &ModelName, config: &[u8], weights_len_bytes: u64) -> Result<(), ComputeError> {
-        self.compute.check_fit(self.size_of(model, config, weights_len_bytes), None)
-    }
-
-    /// The size of a model alone on the device. Other models make room for it, or it waits for them.
-    pub(crate) fn size_of<'a>(&self, _model: &ModelName, config: &'a [u8], weights_len_bytes: u64) -> ModelSize<'a> {
-        ModelSize { config, weights_len_bytes, others_bytes: 0 }
+        let fits = self.compute.check_fit(ModelSize { config, weights_len_bytes, others_bytes: 0 }, None);
+        fits.inspect_err(|why| tracing::debug!(%model, "the device cannot serve the model: {why}"))
     }
 
     /// What the engine of each served model did since it started, and does now.
@@ -345,7 +341,7 @@ impl Hosting {
             let now = state.borrow_and_update().clone();
             self.admit();
             let place = places.borrow_and_update().clone();
-            let is_admitted = place == Place::Admitted;
+            let is_admitted = place == LoadDecision::Admitted;
             if self.get(&model).is_some_and(|hosted| !hosted.engine.suits(dtype_of(&now))) {
                 tracing::info!(%model, "the job computes in another precision, so the engine starts again");
                 self.change(|models| drop(models.remove(&model)));
@@ -360,7 +356,7 @@ impl Hosting {
                 if served != Some(now.version) {
                     let loaded = tokio::select! {
                         biased;
-                        _ = places.wait_for(|place| *place != Place::Admitted) => None,
+                        _ = places.wait_for(|place| *place != LoadDecision::Admitted) => None,
                         loaded = Box::pin(self.load((&model, duty), &now, (weights, &config), services)) => Some(loaded),
                     };
                     match loaded {
@@ -375,7 +371,7 @@ impl Hosting {
                             tracing::info!(%model, version = %now.version, "serving");
                             self.set_unfit(&model, None);
                             if duty == Duty::Member {
-                                self.judge_device(&model, &now);
+                                self.judge_device(&model, &state.get());
                             }
                         }
                         Some(Err(HostError::Outdated)) => {}
@@ -398,9 +394,9 @@ impl Hosting {
             }
             match (excluded, place) {
                 (Some(_), _) => {}
-                (None, Place::Admitted | Place::Unloaded) => self.set_unfit(&model, None),
-                (None, Place::Unfit(why)) => self.set_unfit(&model, Some(why)),
-                (None, Place::Waiting(why)) => {
+                (None, LoadDecision::Admitted | LoadDecision::Unloaded) => self.set_unfit(&model, None),
+                (None, LoadDecision::Unfit(why)) => self.set_unfit(&model, Some(why)),
+                (None, LoadDecision::Waiting(why)) => {
                     if self.troubles.lock().note_unfit(&model, why.clone()) {
                         tracing::info!(%model, "{why}");
                         self.change(|_| ());
@@ -542,7 +538,9 @@ impl Hosting {
             models.insert(model.clone(), Hosted { fitness, shortage, ..loaded });
         });
         if is_first && duty == Duty::Member {
-            drop(spawn(self.clone().measure(model.clone(), trainer_of(state))));
+            // A job may have come while the engine started.
+            let newest = services.groups.state(model).map(|states| states.get());
+            drop(spawn(self.clone().measure(model.clone(), trainer_of(newest.as_deref().unwrap_or(state)))));
         }
         Ok(())
     }

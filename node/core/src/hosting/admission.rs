@@ -183,7 +183,7 @@ impl Admitted {
             let all = joined(&self.needs, std::slice::from_ref(&trained));
             if !fits(&all) {
                 self.note_wait(&trained, "waiting for memory, which other models use".into());
-            } else if job.training == Training::Offered {
+            } else if job.training != Training::Elsewhere && !self.waits.contains_key(model) {
                 self.needs = all;
             }
         }

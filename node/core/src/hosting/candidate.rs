@@ -26,7 +26,7 @@ const ENGINE_FILES: [&str; 4] = ["config.json", "generation_config.json", "token
 
 /// Whether a model is to be in this server's memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum LoadDecision {
     Admitted,
     /// Nothing needs it here.
     Unloaded,
@@ -47,7 +47,7 @@ pub(super) struct Candidate {
     pub(super) need: Option<ModelNeed>,
     pub(super) unfit: Option<String>,
     job: Option<(JobId, JobClaim)>,
-    pub(super) place: watch::Sender<Place>,
+    pub(super) place: watch::Sender<LoadDecision>,
     /// Whether it is loaded while there is room, also if nothing needs it.
     pub(super) is_kept: bool,
     /// Whether this server now works for another job, and only lets the model's completions end.
@@ -81,7 +81,7 @@ impl Candidate {
             need: None,
             unfit: None,
             job: None,
-            place: watch::channel(Place::Unloaded).0,
+            place: watch::channel(LoadDecision::Unloaded).0,
             is_kept,
             is_draining: false,
             adapter_rank: None,
@@ -139,7 +139,7 @@ impl Candidate {
     }
 
     pub(super) fn is_admitted(&self) -> bool {
-        self.place.get() == Place::Admitted
+        self.place.get() == LoadDecision::Admitted
     }
 
     /// Whether the mesh wants this server to serve the model.

@@ -21,18 +21,17 @@ impl Hosting {
         unfit.or_else(|| self.troubles.lock().trainer_pause(model))
     }
 
-    /// Whether this server's device can train `model` with these settings, once no other job needs it.
+    /// Whether this server's device can train a model with these settings, once no other job needs it.
     ///
     /// # Errors
     /// [`ComputeError::Memory`] with what it lacks, or why its engine does not take the model.
     pub fn check_training(
         &self,
-        model: &ModelName,
         config: &[u8],
         weights_len_bytes: u64,
         trainer: &TrainerSpec,
     ) -> Result<(), ComputeError> {
-        self.compute.check_fit(self.size_of(model, config, weights_len_bytes), Some(trainer))
+        self.compute.check_fit(ModelSize { config, weights_len_bytes, others_bytes: 0 }, Some(trainer))
     }
 
     /// Lets another server lead for a while.
@@ -53,7 +52,7 @@ impl Hosting {
     pub(super) fn judge_device(self: &Arc<Self>, model: &ModelName, state: &ModelState) {
         let Some(hosted) = self.get(model) else { return };
         let trainer = trainer_of(state);
-        let size = self.size_of(model, &hosted.config, hosted.base.manifest.len_bytes);
+        let size = ModelSize::of(&hosted.config, &hosted.base);
         let Ok(memory) = self.compute.training_memory(size, &trainer) else { return };
         match (hosted.fitness, memory.fits()) {
             (Fitness::TooSmall, true) => {
@@ -72,7 +71,7 @@ impl Hosting {
 
     fn set_fitness(&self, model: &ModelName, fitness: Fitness, trainer: &TrainerSpec) {
         let shortage = self.get(model).filter(|_| fitness == Fitness::TooSmall).map(|hosted| {
-            let size = self.size_of(model, &hosted.config, hosted.base.manifest.len_bytes);
+            let size = ModelSize::of(&hosted.config, &hosted.base);
             let why = self.compute.check_fit(size, Some(trainer)).err();
             why.map_or_else(|| "its device has too little memory".into(), |why| why.to_string())
         });
@@ -88,7 +87,7 @@ impl Hosting {
     pub(super) async fn measure(self: Arc<Self>, model: ModelName, trainer: TrainerSpec) {
         let _one_at_a_time = self.measuring.lock().await;
         let Some(hosted) = self.get(&model) else { return };
-        let size = self.size_of(&model, &hosted.config, hosted.base.manifest.len_bytes);
+        let size = ModelSize::of(&hosted.config, &hosted.base);
         let memory = |others_bytes| self.compute.training_memory(ModelSize { others_bytes, ..size }, &trainer);
         let is_tight = memory(0).is_ok_and(|alone| alone.fits())
             && memory(self.others_bytes(&model)).is_ok_and(|shared| !shared.fits_twice());

@@ -1,7 +1,7 @@
 //! Loading and unloading on demand: gathers the models' claims, and carries out what `admission` decides.
 
 use super::admission::{Admitted, Claim, Demand, IN_USE_MAX, LOADED_MAX};
-use super::candidate::{Candidate, Place};
+use super::candidate::{Candidate, LoadDecision};
 use super::following::Duty;
 use super::{Hosting, LOOK_EVERY};
 use crate::services::Services;
@@ -62,7 +62,7 @@ impl Hosting {
         (model, duty): (&ModelName, Duty),
         config: Arc<Vec<u8>>,
         states: watch::Receiver<Arc<ModelState>>,
-    ) -> watch::Receiver<Place> {
+    ) -> watch::Receiver<LoadDecision> {
         let mut candidates = self.candidates.lock();
         candidates.services.get_or_insert_with(|| services.clone());
         let new = || Candidate::new((model.clone(), duty), config, states, has_few_models(services));
@@ -126,18 +126,18 @@ impl Hosting {
         for Claim { model, need, .. } in &candidates.basis.0 {
             let Some(candidate) = candidates.all.get_mut(model) else { continue };
             let place = if candidates.admitted.get(model).is_some() {
-                Place::Admitted
+                LoadDecision::Admitted
             } else if let Some(why) = candidates.admitted.waits.get(model) {
-                Place::Waiting(why.clone())
+                LoadDecision::Waiting(why.clone())
             } else {
                 let unfit = candidate.unfit.clone().filter(|_| !is_paused && candidate.is_chosen(&services));
-                unfit.map_or(Place::Unloaded, Place::Unfit)
+                unfit.map_or(LoadDecision::Unloaded, LoadDecision::Unfit)
             };
             // A model that had to leave comes back only on demand, or it would come and go with each other one.
             if need.is_some() {
-                candidate.is_kept = place != Place::Unloaded;
+                candidate.is_kept = place != LoadDecision::Unloaded;
             }
-            if place != Place::Admitted {
+            if place != LoadDecision::Admitted {
                 self.unload(model);
             }
             candidate.place.modify(|former| std::mem::replace(former, place) != *former);

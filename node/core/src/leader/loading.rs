@@ -3,7 +3,9 @@
 use super::Leader;
 use super::errors::TermError;
 use starling_checkpoint::{ModelShape, processor};
-use starling_compute::{ComputeError, DevicePermit, ModelWeights, SmallFiles, StepTrainer, TrainerStart, WeightFiles};
+use starling_compute::{
+    ComputeError, DevicePermit, ModelSize, ModelWeights, SmallFiles, StepTrainer, TrainerStart, WeightFiles,
+};
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::DeltaManifest;
@@ -22,7 +24,7 @@ pub(super) struct LoadedTrainer {
 /// Whether the job begins on weights that another job's adapters made.
 pub(super) fn base_is_new(state: &ModelState, job: &JobState) -> bool {
     let made = |d: &DeltaManifest| state.reference.as_ref().is_some_and(|r| r.weights == d.base);
-    job.steps == 0 && (state.made_by_adapters().is_some() || state.weights_delta.as_ref().is_some_and(made))
+    job.begins_afresh() && (state.made_by_adapters().is_some() || state.weights_delta.as_ref().is_some_and(made))
 }
 
 /// The reason why this node's device cannot train the job, if it cannot. The node leads all the same where no other
@@ -37,7 +39,7 @@ pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec)
         return Err(TermError::FullTrainingOfInt4);
     }
     let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
-    let size = leader.context.hosting.size_of(&leader.model, &config, base.map_or(0, |base| base.len_bytes));
+    let size = ModelSize { config: &config, weights_len_bytes: base.map_or(0, |base| base.len_bytes), others_bytes: 0 };
     // Errors of the configuration are reported by the trainer.
     let Some(memory) = compute.training_memory(size, &job.trainer_spec()).ok().filter(|memory| !memory.fits()) else {
         return Ok(None);
@@ -67,8 +69,8 @@ pub(super) async fn load_trainer(
         live.chain(&sources).copied().collect::<BTreeSet<_>>().into_iter().collect()
     };
     let (holders, delta) = (with_holders(&state.weights_holders), state.weights_delta.as_ref());
-    // The weights before the job's first step, once it has made one.
-    let first = state.reference.as_ref().filter(|r| r.job == job.job);
+    // The weights before the run's first step, once it has made one.
+    let first = state.reference.as_ref().filter(|r| r.job == job.job || job.spec.resumes.is_some());
     let open_first = async || match first {
         Some(r) => {
             blobs.open(&r.weights, &with_holders(&r.holders)).await.map(Some).map_err(TermError::ReferenceWeights)
@@ -77,7 +79,8 @@ pub(super) async fn load_trainer(
     };
     let has_adapters = job.spec.trainer.lora.is_some();
     let adapters = match delta {
-        Some(delta) if has_adapters && job.steps > 0 => match blobs.fetch_adapters(&delta.patch, &holders).await {
+        Some(delta) if has_adapters && !job.begins_afresh() => match blobs.fetch_adapters(&delta.patch, &holders).await
+        {
             Ok(found) => found,
             // Steps of former releases have whole weights, and a delta that may be lost.
             Err(_) if state.made_by_adapters().is_none() => None,
@@ -91,12 +94,13 @@ pub(super) async fn load_trainer(
             None => Ok(blobs.open_merged(manifest, delta, &holders).await?),
         }
     };
-    let before_job = state.version.steps().saturating_sub(job.steps);
     let optimizer_state = async {
         // Gradients of transcripts and of rewards differ in scale, so neither kind of job takes the other's moments.
         let previous = state.jobs.iter().rfind(|other| other.job != job.job && other.steps > 0);
         let goes_on = !has_adapters && previous.is_none_or(|other| other.spec.supervised == job.spec.supervised);
-        let of_job = |version: &PolicyVersion| goes_on || version.steps() > before_job;
+        // A state of version 0 came with a copy, and is only for a job that resumes.
+        let is_inherited = |version: &PolicyVersion| goes_on && job.spec.resumes.is_none() && version.steps() > 0;
+        let of_job = |version: &PolicyVersion| is_inherited(version) || job.reaches_back_to(*version, state.version);
         let found = state.optimizer_state.as_ref().filter(|(version, _)| of_job(version));
         let Some((version, m)) = found else { return Ok(None) };
         // Moments some versions old are better than none; they must not keep a model from training.
@@ -155,9 +159,10 @@ async fn start_trainer(
             processor_files.insert(name.clone(), blobs.fetch(manifest, &sources).await?);
         }
     }
-    let place = leader.place_for_trainer().await;
+    let place = leader.place_for_trainer(config).await?;
     let (seed, others_bytes) = (job.spec.seed, context.hosting.others_bytes(&leader.model));
     let start = TrainerStart {
+        model: Some(leader.model.clone()),
         weights,
         optimizer_state,
         reference,

@@ -145,17 +145,12 @@ impl TicketPreview {
         })
     }
 
-    /// Asks the node's engines whether each model fits beside those before it.
+    /// Asks the node's engines whether each model fits alone. Others make room for it when it is needed.
     pub fn check_fit(&mut self, compute: &dyn Compute) {
-        let mut others_bytes = 0;
         for model in self.models.iter_mut().filter(|model| model.is_wanted) {
             let Some(sizes) = &model.sizes else { continue };
-            match compute
-                .check_fit(ModelSize { config: &sizes.config, weights_len_bytes: sizes.base_bytes, others_bytes }, None)
-            {
-                Ok(()) => others_bytes = others_bytes.saturating_add(sizes.base_bytes),
-                Err(why) => model.does_not_fit = Some(why.to_string()),
-            }
+            let size = ModelSize { config: &sizes.config, weights_len_bytes: sizes.base_bytes, others_bytes: 0 };
+            model.does_not_fit = compute.check_fit(size, None).err().map(|why| why.to_string());
         }
     }
 

@@ -30,7 +30,7 @@ pub(super) async fn fit(node: &Node, s: &Submission) -> Fit {
         true => stored_size(core, model).await,
         false => JobModel::trained(s).future_size(node).await,
     };
-    match size.and_then(|size| judge(core, model, &size, &stage.trainer_spec())) {
+    match size.and_then(|size| judge(core, &size, &stage.trainer_spec())) {
         None => Fit::Unknown,
         Some(Ok(())) => Fit::Fits,
         Some(Err(shortage)) => Fit::TooLarge { shortage, other_servers: other_servers(core, model).len() },
@@ -102,11 +102,11 @@ async fn stored_size(core: &NodeCore, model: &ModelName) -> Option<Size> {
 }
 
 async fn own_shortage(core: &NodeCore, model: &ModelName, trainer: &TrainerSpec) -> Verdict {
-    judge(core, model, &stored_size(core, model).await?, trainer)
+    judge(core, &stored_size(core, model).await?, trainer)
 }
 
-fn judge(core: &NodeCore, model: &ModelName, (config, len_bytes): &Size, trainer: &TrainerSpec) -> Verdict {
-    let check = |trainer: &TrainerSpec| core.hosting().check_training(model, config, *len_bytes, trainer);
+fn judge(core: &NodeCore, (config, len_bytes): &Size, trainer: &TrainerSpec) -> Verdict {
+    let check = |trainer: &TrainerSpec| core.hosting().check_training(config, *len_bytes, trainer);
     let shortage = match check(trainer) {
         Ok(()) => return Some(Ok(())),
         Err(ComputeError::Memory(shortage)) => shortage,

@@ -62,11 +62,13 @@ impl Residents {
     pub(super) fn settle(&self) {
         let trainers: Vec<_> = self.trainers.lock().iter().filter_map(Weak::upgrade).collect();
         for trainer in trainers {
-            let plan = self.plan_of(&trainer);
-            if plan == *trainer.plan.lock() {
+            let changed = || Some(self.plan_of(&trainer)).filter(|plan| *plan != *trainer.plan.lock());
+            if changed().is_none() {
                 continue;
             }
             let mut torch = trainer.torch.lock();
+            // The plan may have changed again during that wait.
+            let Some(plan) = changed() else { continue };
             let former = std::mem::replace(&mut *trainer.plan.lock(), plan.clone());
             let Ok(running) = &mut *torch else { continue };
             running.resize(&former, &plan);
