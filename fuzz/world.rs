@@ -10,9 +10,9 @@ use starling_gateway::agentjet::{self, ConfigError, Configured, NoRound, Round, 
 use starling_gateway::null::{NullBackend, byte_format};
 use starling_gateway::text::byte_model;
 use starling_gateway::{Gateway, GatewayConfig, KeyLimits};
-use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::collection::CollectionStatus;
 use starling_protocol::job::CollectionRule;
+use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::{Hash, JobId, ModelName, NodeId, PolicyVersion};
 use std::num::NonZeroU32;
 use std::sync::{Arc, Mutex};
@@ -77,9 +77,6 @@ impl Training for Collecting {
     fn data_dir(&self) -> String {
         "/data".into()
     }
-    fn is_admin(&self, _: &str) -> bool {
-        true
-    }
 }
 
 /// The service and what its engine says next.
@@ -131,7 +128,8 @@ impl World {
         let (_, claimed) = self.send("POST", "/claim_episode", &[], ask.to_vec());
         let claimed: Value = serde_json::from_slice(&claimed).expect("JSON");
         assert_eq!(claimed["success"], true, "{claimed}");
-        let (name, key) = (claimed["episode_uuid"].as_str().expect("a name"), claimed["openai_api_key"].as_str().expect("a key"));
+        let (name, key) =
+            (claimed["episode_uuid"].as_str().expect("a name"), claimed["openai_api_key"].as_str().expect("a key"));
         let result = inside(name, key);
         let abort = format!(r#"{{"client_uuid":"c","episode_uuid":"{name}"}}"#);
         assert_eq!(self.send("POST", "/abort_episode", &[], abort.into()).0, 200);
@@ -145,7 +143,8 @@ impl World {
         let begun: Value = serde_json::from_slice(&begun).expect("JSON");
         let (id, key) = (begun["episode"].as_str().expect("an id"), begun["api_key"].as_str().expect("a key"));
         let result = inside(id, key);
-        let (status, output) = self.send("POST", &format!("/v1/episodes/{id}/end"), &[("x-api-key", key)], br#"{"reward":1}"#.to_vec());
+        let (status, output) =
+            self.send("POST", &format!("/v1/episodes/{id}/end"), &[("x-api-key", key)], br#"{"reward":1}"#.to_vec());
         // It may have been ended or aborted inside.
         assert!(status == 200 || status == 409, "{status} {}", String::from_utf8_lossy(&output));
         result

@@ -7,6 +7,7 @@ use starling_gateway::text::{ChatFormat, ModelFiles, TemplateContext, TemplateVa
 
 fuzz_target!(|data: &[u8]| {
     let format = ChatFormat::new(&ModelFiles {
+        image_token: None,
         tokenizer: byte_model::tokenizer_json().as_bytes(),
         tokenizer_config: Some(byte_model::tokenizer_config_json().as_bytes()),
         chat_template: Some(data),
