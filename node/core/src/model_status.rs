@@ -54,7 +54,7 @@ impl NodeCore {
         let leader = self.leader(model);
         let mut activity = leader.as_ref().map(|l| l.activity()).unwrap_or_default();
         if view.is_quiet {
-            activity.doing = "no job: its group is quiet until a command needs it".into();
+            activity.doing = "no job: the model is idle, and elects a leader when a command needs one".into();
             activity.redacted.clone_from(&activity.doing);
         }
         ModelStatus {

@@ -617,10 +617,10 @@ impl NodeCore {
                 record.storage_free_bytes = bytes;
             }
             let hosted = self.hosting.list();
-            hosted.iter().for_each(|h| self.services.groups.set_fitness(&h.model, h.fitness));
             record.unserved = self.hosting.unserved();
             let unfit = record.unserved.iter().filter(|unserved| !unserved.restarts);
-            unfit.for_each(|unserved| self.services.groups.set_fitness(&unserved.model, Fitness::TooSmall));
+            let unfit = unfit.map(|unserved| (unserved.model.clone(), Fitness::TooSmall));
+            self.services.groups.set_fitness(hosted.iter().map(|h| (h.model.clone(), h.fitness)).chain(unfit));
             // Gateways send turns to whom says that it serves.
             let draining = record.intake == Intake::Draining;
             record.models = if draining { Vec::new() } else { hosted };

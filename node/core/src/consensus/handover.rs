@@ -65,9 +65,10 @@ impl Groups {
         self.draining.load(Ordering::Relaxed)
     }
 
-    /// Notes the fitness of this node's device for training `model`.
-    pub fn set_fitness(&self, model: &ModelName, fitness: Fitness) {
-        self.fitness.lock().insert(model.clone(), fitness);
+    /// Notes the fitness of this node's device for the models in its record. It forgets all others, as its peers do, or
+    /// they would disagree on who stands for election.
+    pub(crate) fn set_fitness(&self, fitness: impl Iterator<Item = (ModelName, Fitness)>) {
+        *self.fitness.lock() = fitness.collect();
     }
 
     /// The fitness of this node's device for training `model`, as far as it is known.

@@ -99,7 +99,12 @@ impl Connection {
     /// Waits for the answer for `wait`, and as long as the request takes on a thin line.
     async fn call(&self, request: RaftRequest, wait: Duration) -> RpcResult<RaftReply> {
         // Even without heartbeats, openraft offers an absent member its missing entries five times a second.
-        self.closed.run_until_cancelled(self.quiet.clone().wait_for(|is_quiet| !is_quiet)).await;
+        if self.quiet.get()
+            && self.closed.run_until_cancelled(self.quiet.clone().wait_for(|is_quiet| !is_quiet)).await.is_none()
+        {
+            // A message that has waited here would wake the members of a node that stops.
+            return Err(Unreachable::new(&CallError::Closed).into());
+        }
         let (kind, vote) = (request.kind(), *request.vote());
         let frame = RaftFrame { model: self.model.clone(), branch: self.branch, from: self.from, to: self.to, request };
         let body = Bytes::from(encode(&frame));

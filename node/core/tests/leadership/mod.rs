@@ -3,8 +3,8 @@
 
 mod devices;
 mod engines;
-mod quiet;
 mod on_demand;
+mod quiet;
 mod stalls;
 mod weights;
 
