@@ -179,14 +179,17 @@ async fn compare_with_tcp(congestion_control: &str, blocked: Option<&str>) -> an
         let (network, shape) =
             (mesh.network()?, Shape { delay: ms(75), loss, rate: Some((20.0, ms(500))), ..Shape::default() });
         [0, i].into_iter().try_for_each(|place| network.shape(place, shape.clone()))?;
+        // Under loss, Cubic's first half minute depends on when the first packet is lost. The chunks that are under way
+        // together also take longer than that, and only whole ones count.
+        let measured_for = if congestion_control == "cubic" && loss > 0.0 { 6 * MEASURED_FOR } else { MEASURED_FOR };
         let flood = Flood::start(network.space(0), network.space(i), None)?;
-        sleep(MEASURED_FOR).await;
+        sleep(measured_for).await;
         let plain = flood.mbit_per_s();
         drop(flood);
         blocked.map(|packets| network.block(i, packets)).transpose()?;
         sleep(ms(2000)).await;
         add_volunteer(&mut mesh).await?;
-        let got = download(&mesh, i, (1, shape.delay), bytes, MEASURED_FOR).await?;
+        let got = download(&mesh, i, (1, shape.delay), bytes, measured_for).await?;
         mesh.kill(i)?;
         eprintln!("{congestion_control}, blocked {blocked:?}, loss {loss}: plain TCP {plain:.1} Mbit/s, {got:.1?}");
         ratios.push((got.mbit_per_s / plain, got.ping_gain));
