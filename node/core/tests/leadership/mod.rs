@@ -3,6 +3,8 @@
 
 mod devices;
 mod engines;
+mod on_demand;
+mod quiet;
 mod stalls;
 mod weights;
 
