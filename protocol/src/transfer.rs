@@ -23,8 +23,9 @@ const SLOW: Duration = Duration::from_secs(1);
 const TYPICAL_START: Duration = Duration::from_millis(500);
 /// A second source is asked after twice the typical time of a chunk, and not before this.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
-/// Limit of a request before the first chunk came: [`PER_SOURCE_START`] of them at 1.2 Mbit/s.
-const LIMIT_START: Duration = Duration::from_secs(30);
+/// Limit of a request before the first chunk came: [`PER_SOURCE_START`] of them at 0.6 Mbit/s, which is about half
+/// of what Cubic reaches with 1 % loss at 150 ms.
+const LIMIT_START: Duration = Duration::from_secs(60);
 /// Limits of a request later: so many times as long as a chunk typically takes, within these bounds.
 const LIMIT_PER_TYPICAL: u32 = 8;
 const LIMIT_MIN: Duration = Duration::from_secs(10);
