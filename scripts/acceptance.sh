@@ -7,7 +7,7 @@ cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu guest pairs int4 int4_recipes images browser publish homes internet timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
+all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu many_models shared_engines forks guest pairs int4 int4_recipes images browser publish homes internet timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
 # The last run of each part: its name, its commit and its result.
 record=tests/acceptance.tsv
@@ -130,6 +130,14 @@ first_gpu() {
   "$venv/bin/pip" install --quiet --disable-pip-version-check --force-reinstall "$target"/packages/*.whl &&
     STARLING_TEST_QWEN3="$target/models/qwen3" "$venv/bin/python" tests/python/first_gpu.py
 }
+many_models() { ignored many_models; }
+shared_engines() {
+  install_cuda_stub && STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" PATH="$target/release:$PATH" python3 tests/python/shared_engines.py
+}
+forks() (
+  STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" && export STARLING_TEST_PYTHON_ENGINE &&
+    PATH="$target/release:$PATH" python3 tests/python/resuming.py ExactnessInPyTorch && STARLING_TEST_TIMING=1 ignored dashboard
+)
 guest() (
   . scripts/vulkan.sh && vulkan "$target/vulkan" && llama_cpp "$target" &&
     STARLING_TEST_CALM_S=120 PATH="$target/release:$PATH" python3 tests/python/guest.py LlamaCpp && ignored volunteers::guest
@@ -244,6 +252,9 @@ subject() {
     cuda_stub_node) echo node/external node/doctor node/bench/src/benchmarks/gpu tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
     cuda_cards) echo node/external node/daemon/src/guest tests/python/cuda_{stub,cards.py} :!tests/python/cuda_stub/limits.json ;;
     first_gpu) echo "${python[@]}" node/external docs/getting-started/first-gpu.md tests/python/{cuda_stub,first_gpu.py} :!tests/python/cuda_stub/limits.json ;;
+    many_models) echo node/core/src/{consensus,hosting,models,maintenance,client,assignment.rs} tests/tests/many_models.rs ;;
+    shared_engines) echo node/external node/core/src/hosting tests/python/shared_engines.py ;;
+    forks) echo protocol/src/resume.rs node/core/src/{leader,episode_list.rs} node/daemon/src/dashboard tests/python/{resuming,forks_real_model,dashboard_episodes}.py ;;
     guest) echo node/daemon/src/guest node/llama node/machine tests/python/guest.py tests/tests/volunteers/guest.rs ;;
     pairs) echo "${external[@]}" node/job tests/python/pairs.py ;;
     int4) echo "${external[@]}" node/llama tests/tests/int4.rs ;;
