@@ -9,6 +9,9 @@ use starling_checkpoint::lora::{self, PeftAdapter};
 use starling_checkpoint::tensor_files::TensorFiles;
 use std::collections::{BTreeMap, BTreeSet};
 
+/// Larger values of an adapter may overflow. A NaN that one model computes in vLLM reaches the requests of others.
+const VALUE_MAX: f32 = 1e4;
+
 /// The shapes of a model's tensors by name.
 pub(super) type Shapes = BTreeMap<String, Vec<usize>>;
 
@@ -73,8 +76,33 @@ impl Adapters {
         }
         let rank = rank.and_then(|rank| u32::try_from(rank).ok());
         let rank = rank.ok_or_else(|| SamplerError::refused("adapters", "at least one adapter", "none"))?;
+        check_values(published)?;
         Ok(Self { files, layout, rank, probe: Probe::of_file(published) })
     }
+}
+
+/// Infinity and NaN become numbers above all that f16 has.
+fn magnitude_of_f16(bytes: [u8; 2]) -> f32 {
+    f32::from_bits(u32::from(u16::from_le_bytes(bytes) & 0x7fff) << 13) * 2_f32.powi(127 - 15)
+}
+
+fn check_values(published: &[u8]) -> Result<(), SamplerError> {
+    let is_wrong = |value: &f32| value.is_nan() || value.abs() > VALUE_MAX;
+    for (name, factor) in SafeTensors::deserialize(published).map_err(CheckpointError::from)?.iter() {
+        let bytes = factor.data();
+        let wrong = match factor.dtype() {
+            Dtype::F32 => bytes.as_chunks().0.iter().map(|value| f32::from_le_bytes(*value)).find(is_wrong),
+            Dtype::BF16 => {
+                bytes.as_chunks().0.iter().map(|&[low, high]| f32::from_le_bytes([0, 0, low, high])).find(is_wrong)
+            }
+            Dtype::F16 => bytes.as_chunks().0.iter().map(|value| magnitude_of_f16(*value)).find(is_wrong),
+            other => return Err(SamplerError::refused(name, "F32, BF16 or F16", format_args!("{other:?}"))),
+        };
+        if let Some(value) = wrong {
+            return Err(SamplerError::refused(name, format_args!("values within ±{VALUE_MAX}"), value));
+        }
+    }
+    Ok(())
 }
 
 /// A layer's name without its numbers, such as `model.layers.*.mlp.up_proj`.
@@ -118,6 +146,22 @@ impl Layout {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn nan_and_huge_values_are_refused_in_each_precision() {
+        // The bits of -2, of a value above the limit, and of NaN.
+        for (dtype, values) in [
+            (Dtype::F32, [0xc000_0000_u32, 0xc700_0000, 0x7fc0_0000]),
+            (Dtype::BF16, [0xc000, 0xc700, 0x7fc0]),
+            (Dtype::F16, [0xc000, 0xf800, 0x7e00]),
+        ] {
+            let is_taken = values.map(u32::to_le_bytes).map(|bytes| {
+                let factor = TensorView::new(dtype, vec![1], &bytes[..dtype.bitsize() / 8]).unwrap();
+                check_values(&safetensors::serialize([("factor", factor)], None).unwrap()).is_ok()
+            });
+            assert_eq!(is_taken, [true, false, false], "{dtype:?}");
+        }
+    }
 
     #[test]
     fn no_expert_and_no_flag_is_a_target() {

@@ -352,13 +352,16 @@ fn vllm_keeps_the_contract() {
     let stats = sampler.stats();
     assert!(stats.policy_version == 7 && stats.generated_tokens > 200 && stats.prompt_tokens > 1000, "{stats:?}");
 
-    // Three models have only two slots for their adapters, and a fourth brings one that is broken.
+    // Three models have only two slots for their adapters, and a fourth brings broken ones.
     let versions = [(11, 0.03), (12, 0.04)].map(|(number, size)| last.with_adapters(number, size));
     let others = [0, 1].map(|index| sampler.process().add(&versions[index].files, 11 + index as u64).unwrap());
     let all = [(&sampler, &next), (&others[0], &versions[0]), (&others[1], &versions[1])];
     let streams = all.map(|(model, version)| (model.start(request(&[1, 2], 12, seeded(1, 1.0))), version));
-    let broken = SamplerWeights { adapters: Some(adapters(4, f32::NAN, None)), ..next.files.clone() };
-    sampler.process().add(&broken, 1).unwrap_err();
+    for (size, cause) in [(f32::NAN, "got NaN"), (1e20, "expected values within"), (1e4, "the probe failed")] {
+        let broken = Some(adapters(4, size, Some(Probe { logprobs: vec![0.0; 23] })));
+        let error = sampler.process().add(&SamplerWeights { adapters: broken, ..next.files.clone() }, 1).unwrap_err();
+        assert!(error.to_string().contains(cause), "{error}");
+    }
     streams.into_iter().for_each(|(stream, version)| version.assert_drew(&[1, 2], &stream.tokens(), 1.0));
     drop(others);
 
