@@ -141,7 +141,7 @@ async fn hundreds_of_finished_models_cost_little_and_stay_usable() -> anyhow::Re
 }
 
 #[tokio::test]
-#[ignore = "takes a minute: `make acceptance` runs it"]
+#[ignore = "takes minutes: `make acceptance` runs it"]
 async fn four_equal_jobs_share_three_servers_and_a_client() -> anyhow::Result<()> {
     let mut mesh = servers("four-jobs").await?;
     for name in ["a", "b", "c", "d"] {
@@ -151,9 +151,10 @@ async fn four_equal_jobs_share_three_servers_and_a_client() -> anyhow::Result<()
     mesh.add("client", Role::rust_agent(2)?).await?;
     // Leadership moves only to a voter that has been alive for 10 s.
     tokio::time::sleep(Duration::from_secs(20)).await;
-    let models = until("a job has 30 steps", LIMIT, async || {
+    // Several batches of a job may be waiting for its trainer, which would distort a shorter run.
+    let models = until("a job has 80 steps", LIMIT, async || {
         let models = list(&mesh[0], "models").await?;
-        if models.iter().any(|model| model["version"].as_u64() >= Some(30)) {
+        if models.iter().any(|model| model["version"].as_u64() >= Some(80)) {
             Ok(models)
         } else {
             Err(format!("{models:?}"))
