@@ -3,6 +3,7 @@
 mod digest;
 mod lease_clocks;
 mod rosters;
+mod waking;
 
 use crate::access::authorization::{Authorization, MODELS_MAX};
 use crate::access::permissions::Action;
@@ -30,6 +31,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 /// Limit of one call to a leader.
@@ -78,6 +80,8 @@ pub struct Models {
     /// Rosters that are asked for.
     wanted: Mutex<Wanted>,
     digests: Mutex<Digests>,
+    /// One permit for each quiet group that this node wakes for a decision.
+    waking: Arc<Semaphore>,
     lease_clocks: LeaseClocks,
     deadlines: Deadlines,
 }
@@ -117,6 +121,7 @@ impl Models {
             authorization,
             wanted: Mutex::default(),
             digests: Mutex::default(),
+            waking: Arc::new(Semaphore::new(waking::WOKEN_MAX)),
             lease_clocks: LeaseClocks::default(),
             deadlines: Deadlines::default(),
         })

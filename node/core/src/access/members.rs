@@ -68,6 +68,7 @@ impl NodeCore {
             if !Roster::clone(&roster).decide(&signed)? {
                 return Ok(false);
             }
+            self.models().await_turn_to_wake(model).await;
             let proposed = self.models().propose(model, ControlEntry::Decided(Box::new(signed))).await;
             if let Err(error @ (LeaderError::UnknownModel(_) | LeaderError::NoLeader { .. })) = proposed {
                 return Err(error.into());

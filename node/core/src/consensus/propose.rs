@@ -66,7 +66,12 @@ impl Groups {
             return LeaderReply::Refused(why.to_string());
         }
         let written = match &*entry {
-            ControlEntry::Decided(decision) => self.log_decision(&group, decision.clone()).await,
+            ControlEntry::Decided(decision) => {
+                let logged = self.log_decision(&group, decision.clone()).await;
+                // Other quiet groups may be waiting for their turn.
+                group.quiet_times.lock().used_at = None;
+                logged
+            }
             _ => self.write(&group, entry).await,
         };
         match written {
