@@ -89,7 +89,8 @@ async fn change(
     change: MemberChange,
     model: Option<ModelName>,
 ) -> anyhow::Result<MembersChanged> {
-    client.call(routes::CHANGE_MEMBERS, &MembersRequest { change, model }).await
+    let reason = || "it logs the decision for each model".into();
+    client.call_long(routes::CHANGE_MEMBERS, &MembersRequest { change, model }, reason).await
 }
 
 /// Fails if a decision does not hold for all models that it was made for.
