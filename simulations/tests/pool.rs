@@ -153,14 +153,17 @@ fn newcomers_get_the_weights_from_each_other_also_beside_false_offers() {
     for (liars, seconds) in
         [("", 15), ("[[liar]]\nnodes = ['volunteer-2', 'volunteer-3']\ndoes = ['keep_nothing']", 30)]
     {
-        let outcome = outcome(&format!("{}{liars}", library::text("newcomers").unwrap()), 1);
-        let joined =
-            outcome.record.iter().find(|(_, event)| matches!(event, Event::Fault { kind: "join", .. })).unwrap().0;
-        let in_time =
-            outcome.record.iter().filter(|(at, _)| (joined..joined + Duration::from_secs(seconds)).contains(at));
-        assert_eq!(in_time.filter(|(_, event)| matches!(event, Event::Served { .. })).count(), 16, "{liars}");
-        let copies = outcome.traffic[0].bytes.values().sum::<u64>() as f64 / f64::from(32 << 20);
-        assert!(copies <= 3.0, "the owner sent {copies} copies");
+        let copies = [1, 2, 3, 4].map(|seed| {
+            let outcome = outcome(&format!("{}{liars}", library::text("newcomers").unwrap()), seed);
+            let joined =
+                outcome.record.iter().find(|(_, event)| matches!(event, Event::Fault { kind: "join", .. })).unwrap().0;
+            let in_time =
+                outcome.record.iter().filter(|(at, _)| (joined..joined + Duration::from_secs(seconds)).contains(at));
+            assert_eq!(in_time.filter(|(_, event)| matches!(event, Event::Served { .. })).count(), 16, "{liars}");
+            outcome.traffic[0].bytes.values().sum::<u64>() as f64 / f64::from(32 << 20)
+        });
+        // Beside liars, single runs range from 1.5 to 3.3 copies.
+        assert!(copies.iter().sum::<f64>() / 4.0 <= 2.5, "the owner sent {copies:?} copies");
     }
 }
 
