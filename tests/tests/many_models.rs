@@ -148,7 +148,12 @@ async fn four_equal_jobs_share_three_servers_and_a_client() -> anyhow::Result<()
         let job = Job { group_size: 8, optimizer_state_every: 0, ..Job::tiny(name, 10_000) };
         submit(&mesh, &job.toml().replace(&format!("{MODEL:?}"), &format!("{name:?}"))).await?;
     }
-    mesh.add("client", Role::rust_agent(2)?).await?;
+    // The agent pauses, so that the client's slots limit the jobs. Without the pause the cores are full, and a job
+    // falls behind whenever the publishing of its weights is slow.
+    let script = mesh.root().join("agent.sh");
+    let pause = "while IFS= read -r line; do sleep 0.04; printf '%s\\n' \"$line\"; done";
+    std::fs::write(&script, format!("{pause} | '{}' --worker\n", starling_tests::agent_binary()?.display()))?;
+    mesh.add("client", Role::Client { agent: format!("sh '{}'", script.display()), worker: true, slots: 2 }).await?;
     // Leadership moves only to a voter that has been alive for 10 s.
     tokio::time::sleep(Duration::from_secs(20)).await;
     // Several batches of a job may be waiting for its trainer, which would distort a shorter run.
