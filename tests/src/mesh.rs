@@ -273,32 +273,55 @@ impl TestMesh {
 
     /// The model's status on each running server that answers, with the server's index.
     pub async fn model_views(&self) -> Vec<(usize, Value)> {
+        self.views_of(crate::MODEL).await
+    }
+
+    /// [`Self::model_views`] for any model.
+    pub async fn views_of(&self, model: &str) -> Vec<(usize, Value)> {
         let mut views = Vec::new();
         for (i, node) in self.nodes.iter().enumerate().filter(|(_, n)| n.is_server() && n.is_up()) {
-            if let Ok(view) = node.admin(&format!("/models/{}", crate::MODEL)).await {
+            if let Ok(view) = node.admin(&format!("/models/{model}")).await {
                 views.push((i, view));
             }
         }
         views
     }
 
-    /// Waits for [`Self::leader`]. A handover may follow any step, and no server leads while it lasts.
+    /// Waits until a server leads, and returns its index. A handover may follow any step, and no server leads while it lasts.
     ///
     /// # Errors
     /// When no server leads in time.
     pub async fn wait_for_leader(&self) -> anyhow::Result<usize> {
-        until("a server leads", MEET_LIMIT, async || self.leader().await.ok_or_else(|| "none".to_owned())).await
+        self.wait_for_leader_of(crate::MODEL).await
     }
 
-    /// Waits until each server knows that there are as many voters as servers.
+    /// [`Self::wait_for_leader`] for any model.
+    ///
+    /// # Errors
+    /// When no server leads in time.
+    pub async fn wait_for_leader_of(&self, model: &str) -> anyhow::Result<usize> {
+        let leads = async || self.leader_of(model).await.ok_or_else(|| "none".to_owned());
+        until(&format!("a server leads {model}"), MEET_LIMIT, leads).await
+    }
+
+    /// Waits until each server knows that there are as many voters as servers. A new model's creator is its only voter
+    /// for some seconds, in which the model does not survive its loss.
     ///
     /// # Errors
     /// When that takes longer than `limit`, or would not last.
     pub async fn all_vote(&self, limit: Duration) -> anyhow::Result<()> {
+        self.all_vote_for(crate::MODEL, limit).await
+    }
+
+    /// [`Self::all_vote`] for any model.
+    ///
+    /// # Errors
+    /// When that takes longer than `limit`, or would not last.
+    pub async fn all_vote_for(&self, model: &str, limit: Duration) -> anyhow::Result<()> {
         let servers = self.nodes.iter().filter(|node| node.is_server()).count();
         anyhow::ensure!(servers == 2 || servers % 2 == 1, "of {servers} servers, one soon gives up its vote");
         until("each server votes", limit, async || {
-            let views = self.model_views().await;
+            let views = self.views_of(model).await;
             let all = views.iter().all(|(_, view)| view["voters"].as_array().is_some_and(|v| v.len() == servers));
             if all && views.len() == servers { Ok(()) } else { Err(format!("{views:?}")) }
         })
@@ -377,9 +400,13 @@ impl TestMesh {
         self.model_views().await.iter().filter_map(|(_, v)| v["version"].as_u64()).max().unwrap_or(0)
     }
 
-    /// The index of the server that leads now, as far as the running servers know.
-    pub async fn leader(&self) -> Option<usize> {
-        let views = self.model_views().await;
+    /// The index of the server that leads at this instant, for measurements. Assertions use [`Self::wait_for_leader`].
+    pub async fn sample_leader(&self) -> Option<usize> {
+        self.leader_of(crate::MODEL).await
+    }
+
+    async fn leader_of(&self, model: &str) -> Option<usize> {
+        let views = self.views_of(model).await;
         let leads = |v: &Value| v["is_leader"] == true;
         views.into_iter().filter(|(_, v)| leads(v)).max_by_key(|(_, v)| v["term"].as_u64()).map(|(i, _)| i)
     }

@@ -287,7 +287,8 @@ async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> an
     // A pause hands leadership over, and a better device would take it back only after a step.
     let external_leads = async |mesh: &TestMesh| -> anyhow::Result<()> {
         mesh[builtin].cli_json(&["node", "pause"]).await?;
-        let leads = async || if mesh.leader().await == Some(external) { Ok(()) } else { Err("another".to_owned()) };
+        let leads =
+            async || if mesh.sample_leader().await == Some(external) { Ok(()) } else { Err("another".to_owned()) };
         until("the external server leads", LIMIT, leads).await?;
         mesh[builtin].cli_json(&["node", "resume"]).await.map(drop)
     };
@@ -307,7 +308,10 @@ async fn a_mixed_mesh_learns_while_sampler_trainer_and_leader_are_killed() -> an
     mesh.reach(mesh.version().await + 4, LIMIT).await?;
     external_leads(&mesh).await?;
     mesh.reach(mesh.version().await + 2, LIMIT).await?;
-    ensure!(mesh.version().await < STEPS - 2 && mesh.leader().await == Some(external), "too late to kill the leader");
+    ensure!(
+        mesh.version().await < STEPS - 2 && mesh.wait_for_leader().await? == external,
+        "too late to kill the leader"
+    );
     mesh.kill(external)?;
     mesh.reach(mesh.version().await + 2, LIMIT).await?;
     mesh.start(external).await?;

@@ -38,6 +38,7 @@ async fn any_process_may_be_killed_twenty_times() -> anyhow::Result<()> {
         mesh.add(&format!("client-{i}"), Role::rust_agent(SLOTS)?).await?;
     }
     mesh.reach(1, STEP_LIMIT).await?;
+    mesh.all_vote(STEP_LIMIT).await?;
     eprintln!("{:6.1} s  the first step is committed", started.elapsed().as_secs_f64());
 
     let mut leaders_killed = 0;
@@ -49,7 +50,7 @@ async fn any_process_may_be_killed_twenty_times() -> anyhow::Result<()> {
         // The moment of the kill is drawn, so this sleep waits for no event.
         tokio::time::sleep(calm).await;
         mesh.ensure_all_run()?;
-        let led = mesh.leader().await == Some(victim);
+        let led = mesh.sample_leader().await == Some(victim);
         mesh.kill(victim)?;
         let killed = Instant::now();
         // A survivor's present version was committed before: only a later step counts.

@@ -46,7 +46,7 @@ async fn a_paused_machine_is_free_within_seconds_and_the_job_goes_on() -> anyhow
     }
     let version = mesh.version().await;
     mesh.reach(version + 3, LIMIT).await?;
-    ensure!(mesh.leader().await != Some(leader), "another server leads");
+    ensure!(mesh.wait_for_leader().await? != leader, "another server leads");
     until("other nodes know of both pauses", LIMIT, async || {
         let listed = mesh[1].cli(&["node", "list"]).await.map_err(|e| format!("{e:#}"))?;
         let paused = listed.stdout.lines().filter(|line| line.contains("paused since")).count();

@@ -53,6 +53,7 @@ async fn the_best_version_outlives_its_leader(collection: Collection) -> anyhow:
     let (best, last) = (score(&job["evaluations"][0]), score(&job["evaluations"][2]));
     ensure!(job["best"] == 2 && best > 0.5 && last < 0.1, "{job}");
 
+    mesh.all_vote(LIMIT).await?;
     let leader = mesh.wait_for_leader().await?;
     let (expected, other) = (export(&mesh[leader], "best").await?, (leader + 1) % 3);
     if collection == Collection::Awaited {

@@ -50,7 +50,7 @@ async fn each_system_leads_and_is_killed_and_linux_opens_its_data() -> anyhow::R
         .await?;
         terms.push(term);
         let version = mesh.reach(mesh.version().await + 5, LIMIT).await?;
-        ensure!(mesh.leader().await == Some(i), "{} no longer leads", mesh[i].name());
+        ensure!(mesh.wait_for_leader().await? == i, "{} no longer leads", mesh[i].name());
         mesh.kill(i)?;
         for other in others {
             mesh[other].cli_json(&["node", "resume"]).await?;

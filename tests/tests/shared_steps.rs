@@ -10,7 +10,7 @@ const LIMIT: Duration = Duration::from_secs(300);
 /// The first step from version `from` on that has a contributor: its version, and the index of a contributor.
 async fn shared_step(mesh: &TestMesh, from: u64) -> anyhow::Result<(u64, usize)> {
     until("a step with a contributor", LIMIT, async || {
-        let leader = mesh.leader().await.ok_or("no leader")?;
+        let leader = mesh.sample_leader().await.ok_or("no leader")?;
         let steps = mesh[leader].admin(&format!("/steps/{MODEL}?from={from}")).await.map_err(|e| e.to_string())?;
         let contributor = |step: &Value| {
             let metrics = &step["metrics"];

@@ -32,7 +32,7 @@ async fn new_leaders_commit_after_a_large_evaluation() -> anyhow::Result<()> {
         let old = mesh.wait_for_leader().await?;
         mesh[old].cli_json(&["node", "pause"]).await?;
         until("the other server leads", LIMIT, async || {
-            mesh.leader().await.filter(|new| *new != old).ok_or_else(|| "it does not".to_owned())
+            mesh.sample_leader().await.filter(|new| *new != old).ok_or_else(|| "it does not".to_owned())
         })
         .await?;
         mesh[old].cli_json(&["node", "resume"]).await?;

@@ -6,7 +6,8 @@ use starling_tests::{Role, TestMesh, TestNode, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(120);
-const STEPS: u64 = 12;
+/// The job must still run when all servers have got their votes, which takes some seconds.
+const STEPS: u64 = 24;
 /// A kill may come just after another step was committed, whose optimizer state is then lost with its leader.
 const ROUNDS_MAX: usize = 8;
 
@@ -56,6 +57,7 @@ async fn a_leader_that_is_killed_after_its_optimizer_state_was_replicated_change
     for round in 0..ROUNDS_MAX {
         let model = format!("killed-{round}");
         submit(&mesh, &model).await?;
+        mesh.all_vote_for(&model, LIMIT).await?;
         let is_replicated = async || {
             for (i, node) in mesh.nodes().iter().enumerate() {
                 let view = view(node, &model).await;

@@ -66,7 +66,7 @@ impl NodeCore {
             lineage: self.groups().lineage(model).unwrap_or_default(),
             fitness: self.groups().fitness(model),
             wait: view.wait,
-            voters: self.groups().voters(model),
+            voters: self.groups().established_voters(model),
             weights: state.weights.clone(),
             weights_delta: state.weights_delta.clone(),
             optimizer_state: state.optimizer_state.clone(),

@@ -100,7 +100,7 @@ async fn watch<T>(mesh: &TestMesh, end: impl Future<Output = T>) -> (Leadership,
         loop {
             let since = Instant::now();
             tokio::time::sleep(ms(200)).await;
-            if mesh.leader().await.is_none() {
+            if mesh.sample_leader().await.is_none() {
                 leaderless += since.elapsed();
             }
         }

@@ -309,6 +309,13 @@ impl Groups {
     pub fn voters(&self, model: &ModelName) -> Vec<NodeId> {
         self.group(model).map(|g| g.metrics().membership_config.voter_ids().collect()).unwrap_or_default()
     }
+    /// The voters before a change that is under way. Until it is complete, a majority of them must answer, so a node that
+    /// it promotes does not yet help the group to survive a failure.
+    #[must_use]
+    pub(crate) fn established_voters(&self, model: &ModelName) -> Vec<NodeId> {
+        let first = |g: Arc<Group>| g.metrics().membership_config.membership().get_joint_config().first().cloned();
+        self.group(model).and_then(first).into_iter().flatten().collect()
+    }
     /// Learners, as this node knows them, ascending.
     #[must_use]
     pub fn learners(&self, model: &ModelName) -> Vec<NodeId> {

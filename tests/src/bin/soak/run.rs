@@ -261,7 +261,7 @@ impl Soak {
 
     async fn scene(&self) -> Scene {
         let up = (0..NODES).filter(|i| self.mesh[*i].is_up()).collect();
-        Scene { cuttable: self.cuttable, leader: self.mesh.leader().await, up }
+        Scene { cuttable: self.cuttable, leader: self.mesh.sample_leader().await, up }
     }
 
     /// Begins the fault and ends it again.
