@@ -39,6 +39,12 @@ impl Proxies {
         let Some((name, url)) = first(&["https_proxy", "HTTPS_PROXY", "all_proxy", "ALL_PROXY"]) else {
             return Self(Some(Arc::new(Matcher::from_system())));
         };
+        // Such a character ends the URL's host, so messages would show a part of the credentials as the proxy's address.
+        let after_scheme = url.split_once("://").map_or(url.as_str(), |(_, rest)| rest);
+        if after_scheme.rsplit_once('@').is_some_and(|(credentials, _)| credentials.contains(['/', '?', '#'])) {
+            tracing::warn!("{name} is ignored: in its user and password, write / as %2F, ? as %3F and # as %23");
+            return Self::default();
+        }
         if Matcher::builder().https(&url).build().intercept(&Uri::from_static("https://example.org")).is_none() {
             // The value may hold a password.
             tracing::warn!("{name} is ignored: expected a URL that starts with http://, https:// or socks5://");
@@ -156,6 +162,15 @@ mod tests {
         {
             assert_eq!(chosen(&[both[0], ("no_proxy", exceptions)], host), None, "{host}");
         }
+    }
+
+    #[test]
+    fn credentials_are_never_taken_for_the_proxy_s_address() {
+        let chosen = |url: &str| proxy(&[("https_proxy", url)], "a.example").map(|proxy| proxy.address.to_string());
+        for url in ["http://ann:12/34@proxy:1", "http://ann:12#34@proxy:1", "socks5://to?ken@proxy:1"] {
+            assert_eq!(chosen(url), None, "{url}");
+        }
+        assert_eq!(chosen("http://ann:12%2F34@proxy:1/").as_deref(), Some("proxy:1"));
     }
 
     /// Connects through a proxy that sends each of `responses` after a request. Returns the requests, and the first
