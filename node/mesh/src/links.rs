@@ -59,6 +59,8 @@ pub(crate) struct Connection {
     pub(crate) since: Instant,
     /// The address at the other end; of a relayed connection, that at the relay.
     pub(crate) remote: Multiaddr,
+    /// Where the peer is. It may be farther away than `remote` suggests, see [`Link::note_dialled_at`].
+    pub(crate) reach: Reach,
     pub(crate) is_relayed: bool,
     /// Whether it is for weights and rollouts only, see `bulk.rs`.
     pub(crate) is_bulk: bool,
@@ -270,12 +272,25 @@ impl Link {
         let mut state = self.lock();
         let best = state.best()?;
         let is_paced = best.is_relayed
-            || match Reach::of_remote(&best.remote) {
+            || match best.reach {
                 Reach::Machine => false,
                 Reach::Network => state.latency.shortest() >= PACED_FROM,
                 Reach::Outside => true,
             };
         is_paced.then(|| Arc::clone(state.window.get_or_insert_with(|| Arc::new(new()))))
+    }
+
+    /// Takes the address at which the peer says it has dialled a connection. Whoever comes through a TCP tunnel, such as
+    /// `ssh -R`, seems to be on this machine, and only that address tells otherwise.
+    pub(crate) fn note_dialled_at(&self, id: ConnectionId, address: &Multiaddr) {
+        let mut state = self.lock();
+        if let Some(line) = state.connections.iter_mut().find(|line| line.id == id)
+            && line.reach == Reach::Machine
+            && !line.is_dialled
+            && !line.is_relayed
+        {
+            line.reach = Reach::of(address);
+        }
     }
 
     pub(crate) fn set_crosses_nat(&self, id: ConnectionId, crosses_nat: bool) {
@@ -286,7 +301,7 @@ impl Link {
 
     /// Whether new streams go straight to another network.
     pub(crate) fn leads_outside(&self) -> bool {
-        self.with_best(|line| !line.is_relayed && Reach::of_remote(&line.remote) == Reach::Outside).unwrap_or(false)
+        self.with_best(|line| !line.is_relayed && line.reach == Reach::Outside).unwrap_or(false)
     }
 
     /// Whether one of the connections leads through a relay.

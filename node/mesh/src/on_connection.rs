@@ -363,8 +363,10 @@ impl Driver {
     /// Confirms a peer whose identify names this mesh.
     fn confirm(&mut self, node: NodeId, peer: PeerId, connection: ConnectionId, info: &identify::Info) {
         let Some(link) = self.shared.link(node) else { return };
+        link.note_dialled_at(connection, &info.observed_addr);
         // A peer's loopback addresses are of no use on another machine.
-        let here = self.remotes.get(&connection).is_none_or(|remote| Reach::of_remote(remote) == Reach::Machine);
+        let here = self.remotes.get(&connection).is_none_or(|remote| Reach::of_remote(remote) == Reach::Machine)
+            && link.with_line(connection, |line| line.reach == Reach::Machine).unwrap_or(true);
         let usable: Vec<_> = info.listen_addrs.iter().filter(|a| here || !is_loopback(a)).cloned().collect();
         for address in &usable {
             self.swarm.behaviour_mut().kad.add_address(&peer, without_peer(address));

@@ -4,7 +4,7 @@
 //! until a fixed time is over; libp2p-stream drops inbound streams when two come at once. This does neither.
 
 use crate::links::{Connection, Hold};
-use crate::reach::is_relayed;
+use crate::reach::{Reach, is_relayed};
 use crate::shared::Shared;
 use crate::{calls, relay, streams};
 use libp2p::core::transport::PortUse;
@@ -138,6 +138,7 @@ impl NetworkBehaviour for Behaviour {
                         opens,
                         since: Instant::now(),
                         remote: remote.clone(),
+                        reach: Reach::of_remote(remote),
                         is_relayed: e.endpoint.is_relayed(),
                         is_bulk: false,
                         is_dialled: e.endpoint.is_dialer(),
