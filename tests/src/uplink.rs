@@ -21,6 +21,7 @@ use std::time::{Duration, Instant};
 /// How often an idle uplink checks whether its network is gone.
 const IDLE: Duration = Duration::from_millis(100);
 const FRAME_LEN_BYTES_MAX: usize = 2048;
+const ETHERNET_HEADER_LEN_BYTES: usize = 14;
 
 /// What happens to the packets that a place sends.
 #[derive(Clone, Debug, Default)]
@@ -33,6 +34,8 @@ pub struct Shape {
     pub loss: f64,
     /// The rate in Mbit/s, and the longest wait in its queue. Later packets are dropped.
     pub rate: Option<(f64, Duration)>,
+    /// Longer IP packets vanish, and their sender is not told.
+    pub mtu: Option<usize>,
 }
 
 /// The settings and the counter of one place's uplink.
@@ -107,6 +110,9 @@ fn carry(mut inside: &File, mut outside: &File, uplink: &Weak<Mutex<Uplink>>, se
                 let _dropped = outside.write(frame);
                 continue;
             };
+            if shape.mtu.is_some_and(|mtu| len > ETHERNET_HEADER_LEN_BYTES + mtu) {
+                continue;
+            }
             empty_at = empty_at.max(now);
             if let Some((mbit, queue)) = shape.rate {
                 if empty_at > now + queue {

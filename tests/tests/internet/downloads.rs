@@ -101,6 +101,7 @@ impl Pings {
 
 #[derive(Debug)]
 struct Download {
+    is_whole: bool,
     mbit_per_s: f64,
     /// The longest of the uploaders' median gains.
     ping_gain: Duration,
@@ -139,7 +140,10 @@ async fn download(
         }
     }
     let ping_gain = pings.iter().map(|pings| pings.median_gain(delay)).max().unwrap_or_default();
-    Ok(Download { mbit_per_s: if came.0 == 0 { 0.0 } else { mbit_per_s(came.0, came.1) }, ping_gain })
+    // The rate ends with the last chunk, and would hide a stall after it.
+    let is_whole = came.0 >= bytes;
+    ensure!(is_whole || came.1 > limit / 2, "the download stalled after {} bytes and {:?}", came.0, came.1);
+    Ok(Download { is_whole, mbit_per_s: mbit_per_s(came.0, came.1), ping_gain })
 }
 
 /// Starts `servers` with a model of this `width`, and a job for volunteers. Returns the length of the model.
@@ -242,6 +246,59 @@ async fn a_download_between_two_homes_keeps_its_speed_under_loss() -> anyhow::Re
     Ok(())
 }
 
+/// Has a volunteer download from the mesh's only server, over 10 Mbit/s with 50 ms and a queue of 500 ms.
+async fn fills_one_uplink_but_not_its_queue(mut mesh: TestMesh, bytes: u64, mtu: Option<usize>) -> anyhow::Result<()> {
+    let home = Shape { delay: ms(25), rate: Some((10.0, ms(500))), mtu, ..Shape::default() };
+    (0..2).try_for_each(|i| mesh.network()?.shape(i, home.clone()))?;
+    let volunteer = add_volunteer(&mut mesh).await?;
+    let got = download(&mesh, volunteer, (1, home.delay), bytes, STEPS_LIMIT).await?;
+    eprintln!("from one uplink of 10 Mbit/s: {got:.1?}");
+    ensure!(got.is_whole && got.mbit_per_s >= 6.0 && got.ping_gain < ms(100), "{got:?}");
+    mesh.passed();
+    Ok(())
+}
+
+/// QUIC adapts to such a path and TCP does not, so the weights must stay off a bulk connection.
+#[tokio::test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+async fn a_download_passes_a_path_on_which_long_packets_vanish() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("short-packets")?.within(Network::of_homes(2, &[])?);
+    let bytes = open_pool(&mut mesh, 1, SMALL).await?;
+    fills_one_uplink_but_not_its_queue(mesh, bytes, Some(1280)).await
+}
+
+/// Passes the connections to port 443 of a place on to its loopback port 4002, as `ssh -R` would.
+fn open_tcp_tunnel(space: &Space) -> anyhow::Result<()> {
+    let listener = space.within(|| TcpListener::bind((space.address(), 443)))??;
+    let serve = move || -> std::io::Result<()> {
+        loop {
+            let (outer, inner) = (listener.accept()?.0, TcpStream::connect("127.0.0.1:4002")?);
+            for (mut from, mut to) in [(outer.try_clone()?, inner.try_clone()?), (inner, outer)] {
+                to.set_nodelay(true)?;
+                std::thread::spawn(move || {
+                    let _ended = std::io::copy(&mut from, &mut to);
+                    let _already = to.shutdown(std::net::Shutdown::Both);
+                });
+            }
+        }
+    };
+    // A thread inherits the namespace of the one that starts it.
+    space.within(move || drop(std::thread::spawn(serve)))
+}
+
+#[tokio::test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+async fn a_download_through_a_tcp_tunnel_leaves_the_queue_short() -> anyhow::Result<()> {
+    let network = Network::of_homes(2, &[])?.unlisted(0);
+    // BBR would keep the queue short by itself.
+    network.space(0).lock_congestion_control("cubic")?;
+    let tunnel = ["--listen", "/ip4/127.0.0.1/tcp/4002", "--external", "/ip4/1.2.3.1/tcp/443"];
+    let mut mesh = TestMesh::new("tcp-tunnel")?.within(network).with_arguments(&tunnel);
+    let bytes = open_pool(&mut mesh, 1, SMALL).await?;
+    open_tcp_tunnel(mesh.network()?.space(0))?;
+    fills_one_uplink_but_not_its_queue(mesh.with_arguments(&[]), bytes, None).await
+}
+
 #[tokio::test]
 #[ignore = "takes minutes: `make acceptance` runs it"]
 async fn a_volunteer_fetches_50_mb_from_two_home_servers() -> anyhow::Result<()> {
@@ -256,7 +313,7 @@ async fn a_volunteer_fetches_50_mb_from_two_home_servers() -> anyhow::Result<()>
     let got = got?;
     eprintln!("from two uplinks of 5 Mbit/s: {got:.1?}");
     ensure!(led.share >= 0.9 && led.elections <= 1 && led.steps >= 3, "{led:?}");
-    ensure!(got.mbit_per_s >= 3.0 && got.ping_gain < ms(100), "{got:?}");
+    ensure!(got.is_whole && got.mbit_per_s >= 3.0 && got.ping_gain < ms(100), "{got:?}");
     mesh.passed();
     Ok(())
 }
@@ -290,7 +347,7 @@ async fn three_continents_train_for_fifteen_minutes_beside_a_download() -> anyho
     let (led, (got, ())) = watch(&mesh, async { tokio::join!(downloaded, sleep(whole)) }).await;
     let (got, took) = (got?, failover(&mut mesh).await?);
     ensure!(led.share >= 0.99 && led.steps >= minutes, "{led:?}");
-    ensure!(got.mbit_per_s >= 6.0 && got.ping_gain < ms(100), "{got:?}");
+    ensure!(got.is_whole && got.mbit_per_s >= 6.0 && got.ping_gain < ms(100), "{got:?}");
     ensure!(took <= patience(Duration::from_secs(20)), "{took:?}");
     mesh.stop_all().await?;
     mesh.read_stores()?.ensure_clean()?;
