@@ -91,15 +91,16 @@ def waits_for_server(shortage: Mapping[str, Any]) -> str:
 
 def _as_arguments(fix: Mapping[str, Any], arguments: Mapping[str, Any]) -> str:
     """Keeps what the call's own tables have, so that the result can replace them."""
-    written, remarks = [], []
+    written = []
     for name, table in fix["keys"].items():
         own = arguments.get(name) or {}
         if not isinstance(own, Mapping):
             own = {"path": os.fspath(own)}
+        if "quantize" in table and "name" in own:
+            # The unquantized model may have this name by now.
+            table = {**table, "name": f"{own['name']}-{table['quantize']}"}
         written.append(f"{name}={ {**own, **table}!r}")
-    if "model" in fix["keys"]:
-        remarks.append("also pass a new directory as `data=`, because this node keeps the unquantized model in memory")
     if fix["node_options"]:
-        written.append(f"node_options={[*arguments.get('node_options', ()), *fix['node_options']]!r}")
-        remarks.append("stop the node first")
-    return ", ".join(written) + (f"  # {', and '.join(remarks)}" if remarks else "") if written else f"# {fix['text']}"
+        options = [*arguments.get("node_options", ()), *fix["node_options"]]
+        written.append(f"node_options={options!r}  # stop the node first; in a notebook, restart the kernel")
+    return ", ".join(written) or f"# {fix['text']}"

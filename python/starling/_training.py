@@ -142,7 +142,7 @@ def train(
 
     with _job_files(table, tasks, heldout, transcripts, settings, loop, needs_prompt) as files:
         node = Node(data, node_options)
-        _make_way(node, table.get("name"))
+        _make_way(node, table)
         describe(node)
         report = _run_on_job(node, ["submit", "--show-check"], files, loop, needs_prompt, tell_check)
     told = [*checked.get("warnings", ())]
@@ -160,18 +160,27 @@ def _loop_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {name: arguments[name] for name in ARGUMENTS if arguments.get(name, REMEMBERED) is not REMEMBERED}
 
 
-def _make_way(node: Node, model: str | None) -> None:
+def _make_way(node: Node, table: Mapping[str, Any]) -> None:
     """The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C."""
-    unfinished = [job for job in listed_jobs(node) if job["model"] == model and job["end"] is None]
-    warm_starts = {job.get("warm_start") for job in unfinished}
-    # A job from a job file may be meant to wait for a larger server.
-    if kept := [job for job in unfinished if not (job.get("shortage") and job.get("script"))]:
+    model, open_jobs = table.get("name"), [job for job in listed_jobs(node) if job["end"] is None]
+    unfinished = [job for job in open_jobs if job["model"] == model]
+    if kept := [job for job in unfinished if not _is_replaceable(job)]:
         job = next((job for job in unfinished if job.get("warm_start") == kept[0]["job"]), kept[0])
         raise Error(f"model: job {job['name']} on {model} is not over. {how_to_go_on(node, job)}")
+    # Quantizing is one of the corrections, and gives the model another name.
+    unquantized = [job for job in open_jobs if f"{job['model']}-{table.get('quantize')}" == model]
+    if all(map(_is_replaceable, unquantized)):
+        unfinished += unquantized
+    warm_starts = {job.get("warm_start") for job in unfinished}
     for job in unfinished:
         if job["job"] not in warm_starts:
             node.command("job", "stop", job["job"])
             notify(f"this job replaces job {job['job'][:8]}, which no server could start")
+
+
+def _is_replaceable(job: Mapping[str, Any]) -> bool:
+    """A job from a job file may be meant to wait for a larger server."""
+    return bool(job.get("shortage") and job.get("script"))
 
 
 @dataclasses.dataclass(frozen=True, repr=False)

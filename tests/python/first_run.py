@@ -21,7 +21,7 @@ from unittest import mock
 from journey import EMBEDDED, HUB, NODE, REPOSITORY, ROWS, Case, chats, correct, starling
 from scores import trained
 from scripted_tools import QUESTION, TEMPLATE, call, steered, write_model
-from starling import _completions, _node, _notebook, _terminal, _view
+from starling import _completions, _hardware, _job_file, _node, _notebook, _terminal, _training, _view
 from starling._solver import Example
 
 # As Qwen3's template does, it ends the prompt with an empty reasoning block if reasoning is off.
@@ -282,6 +282,16 @@ class Hardware(Case):
         self.assert_told(r"(?s)(step 0/1; waits for a larger server: training takes.*){2}replaces job " + jobs[0].id[:8])
         jobs.append(self.train(**keys))
         self.assertEqual([job._entry()["end"] for job in (jobs[1].warm_start, *jobs[1:])], ["stopped", "stopped", None])
+
+    def test_a_pasted_quantization_replaces_the_job_of_the_unquantized_model(self):
+        fix = {"keys": {"model": {"quantize": "int4"}}, "node_options": []}
+        for model in ("org/large", {"name": "mine", "path": "org/large"}):
+            pasted = _job_file.model_table(eval(f"dict({_hardware._as_arguments(fix, {'model': model})})")["model"])
+            job = {"job": "a1", "model": _job_file.model_table(model)["name"], "end": None, "submitted": 1, "script": {"functions": {}}}
+            for shortage, calls in [({"problem": "too large"}, [mock.call("job", "stop", "a1")]), (None, [])]:
+                node = mock.Mock(**{"insist.return_value": {"jobs": [{**job, "shortage": shortage}]}})
+                _training._make_way(node, pasted)
+                self.assertEqual(node.command.mock_calls, calls)
 
 
 SCRIPT = """
