@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import builtins
 import contextlib
 import logging
 import os
@@ -24,8 +25,9 @@ def is_free() -> bool:
 
 
 def _is_terminal(stream: Any) -> bool:
+    # IDLE's streams claim to be terminals, and so do many classes that copy a script's output into a log.
     with contextlib.suppress(AttributeError, ValueError, OSError):
-        return bool(stream.isatty())
+        return bool(stream.isatty()) and os.isatty(stream.fileno())
     return False
 
 
@@ -39,6 +41,9 @@ class Bar(Display):
         self._text = self._drawn = ""
         # Whether other output has begun a line, which the bar must not overwrite.
         self._is_line_open = False
+        # `input`, which a debugger calls too, writes its prompt past `sys.stdout`.
+        self._is_asking = False
+        self._input, builtins.input = builtins.input, self._ask
         self._wrappers = {name: _Above(self, getattr(sys, name)) for name in ("stdout", "stderr") if _is_terminal(getattr(sys, name))}
         for name, wrapper in self._wrappers.items():
             _replace_stream(name, wrapper.stream, wrapper)
@@ -48,12 +53,11 @@ class Bar(Display):
             columns = os.get_terminal_size(self._terminal.fileno()).columns or 80
         except (OSError, ValueError):
             columns = 80
-        is_unicode = (self._terminal.encoding or "").lower().startswith("utf")
+        is_unicode = (getattr(self._terminal, "encoding", None) or "").lower().startswith("utf")
         with self._lock:
             # Some terminals wrap as soon as their last column is written.
             self._text = bar_line(view, columns - 1, is_unicode)
-            if not self._is_line_open:
-                self._draw(self._text)
+            self._draw_if_free()
 
     def close(self, view: View) -> None:
         """Leaves the bar's last state on the screen."""
@@ -64,6 +68,8 @@ class Bar(Display):
             self._text = self._drawn = ""
         for name, wrapper in self._wrappers.items():
             _replace_stream(name, wrapper, wrapper.stream)
+        if builtins.input == self._ask:
+            builtins.input = self._input
 
     def write_above(self, stream: TextIO, text: str) -> int:
         with self._lock:
@@ -73,9 +79,21 @@ class Bar(Display):
             written = stream.write(text)
             stream.flush()
             self._is_line_open = not text.endswith("\n")
-            if not self._is_line_open:
-                self._draw(self._text)
+            self._draw_if_free()
             return written
+
+    def _ask(self, prompt: object = "") -> str:
+        with self._lock:
+            self._draw("")
+            self._is_asking = True
+        try:
+            return self._input(prompt)
+        finally:
+            self._is_asking = self._is_line_open = False
+
+    def _draw_if_free(self) -> None:
+        if not self._is_line_open and not self._is_asking:
+            self._draw(self._text)
 
     def _draw(self, text: str) -> None:
         if text != self._drawn:

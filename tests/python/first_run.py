@@ -307,6 +307,25 @@ for step in job:
     logging.warning("logged")
 assert sys.stdout is sys.__stdout__ and logging.root.handlers[0].stream is sys.__stderr__
 """
+ASKING = """
+import sys, threading, time
+sys.path.insert(0, "../../python")
+from starling import _terminal, _view
+original, bar = input, _terminal.Bar()
+def update():
+    while not bar._is_asking:
+        time.sleep(0.01)
+    bar.show(_view.View("second", 3))
+    print("other")
+    sys.__stdout__.write("ready\\n")
+bar.show(_view.View("first", 3))
+thread = threading.Thread(target=update)
+thread.start()
+assert input("Go on? ") == "yes"
+thread.join()
+bar.close(_view.View("last", 3))
+assert input is original
+"""
 
 
 class Displays(Case):
@@ -338,6 +357,33 @@ class Displays(Case):
             screen += [shown.rstrip()] if shown.strip() and not shown.startswith("starling: ") else []
         self.assertEqual(screen[:-1], [line for step in (1, 2, 3) for line in (f"mine {step} too", "logged")])
         self.assertRegex(screen[-1], r"^a\?\[2Jb \|█{40}\| 3/3, reward [\d.]+$")
+
+    def test_the_bar_stays_away_while_the_user_types(self):
+        own, terminal = pty.openpty()
+        streams = dict.fromkeys(("stdin", "stdout", "stderr"), terminal)
+        with subprocess.Popen([sys.executable, "-u", "-c", ASKING], cwd=REPOSITORY / "tests/python", **streams) as script:
+            os.close(terminal)
+            written, is_answered = b"", False
+            with open(own, "r+b", buffering=0) as user, contextlib.suppress(OSError):
+                while chunk := user.read(4096):
+                    written += chunk
+                    if b"ready" in written and not is_answered:
+                        is_answered = bool(user.write(b"yes\n"))
+        self.assertEqual((script.returncode, b"second" in written), (0, False), written)
+        self.assertRegex(written, rb"(?s)^\rfirst [^\r]*\r +\r.*Go on\? .*\rlast ")
+
+    def test_a_replaced_standard_error_may_lack_fileno_and_encoding(self):
+        own, terminal = pty.openpty()
+        self.addCleanup(os.close, own)
+        self.addCleanup(os.close, terminal)
+        written = []
+        copy = types.SimpleNamespace(write=written.append, flush=lambda: None, isatty=lambda: True)
+        with mock.patch.dict(os.environ, TERM="xterm"), contextlib.redirect_stderr(copy):
+            self.assertFalse(_terminal.is_free())
+            copy.fileno = lambda: terminal
+            self.assertTrue(_terminal.is_free())
+            _terminal.Bar().close(_view.View("sums", 0))
+        self.assertRegex("".join(written), r"^\rsums \|#+\| 0/0\n$")
 
     def test_the_bar_fits_every_width(self):
         view = _view.View("org/" + "模型" * 20, 1000, starling.Step(370, 370, -12.5, {}), seconds_left=4000)
