@@ -9,8 +9,10 @@ use crate::node::Node;
 use starling_api::types::jobs::{Job, ModelSource, ResumeRequest, Submission, SubmitReport};
 use starling_core::NodeCore;
 use starling_job::job_file::resumed_spec;
+use starling_protocol::deployment::BundleStatus;
 use starling_protocol::job::{JobSpec, ScheduleShape};
 use starling_protocol::resume::ResumePoint;
+use starling_protocol::roster::Strangers;
 use starling_protocol::status::{JobStatus, ModelStatus};
 use starling_protocol::words::count;
 use starling_protocol::{JobId, ModelName, PolicyVersion, pin};
@@ -61,6 +63,7 @@ pub(crate) async fn resume(node: Node, id: JobId, request: ResumeRequest) -> Res
     let stored = core.job(model, id).await;
     let stored = stored.ok_or_else(|| AdminError::failed(format!("no server of {model} reports job {id}")))?;
     let mut plan = Plan::new(core, &job, &stored, &request).await?;
+    Box::pin(check_teacher(&node, &stored)).await?;
     fetch_tasks(core, &stored).await?;
     match &request.fork {
         Some(fork) => plan.fork(&node, fork).await?,
@@ -79,6 +82,18 @@ pub(crate) async fn resume(node: Node, id: JobId, request: ResumeRequest) -> Res
     }
     for set in spec.tasks.iter().filter(|set| set.own.sampling.is_some() && spec.sampling != stored.sampling) {
         remarks.warnings.push(format!("sampling: the task set {:?} keeps its own settings", set.name));
+    }
+    if stored.strangers == Strangers::Unsaid {
+        remarks
+            .notes
+            .push("the earlier job trusted every node, and this one trains only on invited nodes' work".into());
+    }
+    let has_agent = version.status.agents.bundles.iter().any(|bundle| bundle.status == BundleStatus::Current);
+    if let Some(fork) = request.fork.as_ref().filter(|_| has_agent && !spec.supervised) {
+        remarks.warnings.push(format!(
+            "the agent that is deployed for {model} does not run for the fork; deploy it with `starling agent deploy \
+             --model {fork} PATH`"
+        ));
     }
     let submission = Submission::new(ModelSource::named(spec.model.clone()), spec);
     Box::pin(submit_prepared(&node, submission, request.fork.is_some(), remarks)).await
@@ -137,6 +152,10 @@ impl<'a> Plan<'a> {
         let frame = JobSpec { model: request.fork.as_ref().unwrap_or(model).clone(), steps, ..stored.clone() };
         let mut spec = resumed_spec(stored, &request.set, frame).map_err(refused)?;
         spec.resumes = point.as_ref().map(|point| point.place());
+        // Release 0.1.0 had no such setting, and no new job trusts untrusted nodes unless its user says so.
+        if spec.strangers == Strangers::Unsaid {
+            spec.strangers = Strangers::Off;
+        }
         if let Some(fork) = &request.fork {
             if !request.set.contains_key("name") {
                 spec.name = fork.to_string();
@@ -214,6 +233,15 @@ async fn point_of(
     version: PolicyVersion,
 ) -> Result<Option<Box<ResumePoint>>, AdminError> {
     with_leader(|| async { core.resume_point(model, version).await.map_err(|error| error.to_string()) }).await
+}
+
+/// The teacher may have been dropped since the job was submitted.
+async fn check_teacher(node: &Node, spec: &JobSpec) -> Result<(), AdminError> {
+    let submission = Submission::new(ModelSource::named(spec.model.clone()), spec.clone());
+    if let Some(teacher) = JobModel::teacher(&submission) {
+        teacher.exists(node).await?;
+    }
+    Ok(())
 }
 
 async fn fetch_tasks(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminError> {
