@@ -8,8 +8,8 @@ import subprocess
 import time
 import unittest
 
-from guest import Node, until
-from journey import HUB, NODE, ROWS, TOKEN, Case, chats, command, starling, weights
+from guest import OPTIONS, Node, until
+from journey import HUB, NODE, ROWS, TOKEN, Case, chats, command, lines, starling, weights
 
 LORA = {"lora": {"rank": 4}, "learning_rate": 3e-3}
 WITH_KL = {"kl": {"estimator": "k3", "coefficient": 0.01}}
@@ -70,6 +70,42 @@ class ExactnessInPyTorch(Exactness):
         return ("--device", "cpu", "--engine", "vllm", "--engine-python", os.environ["STARLING_TEST_PYTHON_ENGINE"])
 
 
+class PreviousRelease(Case):
+    """STARLING_TEST_PREVIOUS is the program of release 0.5.0."""
+
+    def test_its_three_steps_and_three_resumed_ones_equal_its_six(self):
+        data, program = self.out / "server", os.environ["STARLING_TEST_PREVIOUS"]
+        words = ["node", "run", "--device", "cpu", "--election-timeout", "1s"]
+        server = Node(self, data, program=[program, "--data", data, *words, *OPTIONS])
+        (self.out / "chats.jsonl").write_bytes(lines(chats(ROWS, lambda _: "7")))
+
+        def previous(*words):
+            return json.loads(subprocess.run([program, "--data", data, "--json", *words], check=True, stdout=subprocess.PIPE).stdout)
+
+        def train(name, trainer, steps):
+            (self.out / "job.toml").write_text(
+                f"name = '{name}'\nmodel = {{ name = '{name}', from = 'embedded' }}\nsteps = {steps}\noptimizer_state_every = 3\n"
+                f"transcripts = {{ train = 'chats.jsonl', batch_size = 2 }}\ntrainer = {{ {trainer} }}"
+            )
+            previous("job", "submit", self.out / "job.toml")
+            until(lambda: all(job["end"] == "finished" for job in previous("job", "list")["jobs"]))
+            previous("checkpoint", "export", name, "--out", self.out / name)
+            return values(self.out / name)
+
+        trainers = {"adapters": "learning_rate = 3e-3, lora.rank = 4", "weights": "learning_rate = 1e-4"}
+        halfway = {name: train(name, trainer, 3) for name, trainer in trainers.items()}
+        expected = {name: train(f"all-{name}", trainer, 6) for name, trainer in trainers.items()}
+        # That release copies a step's optimizer state in the background, even after the job's end.
+        until(lambda: all(server.request(f"/starling/v1/models/{name}")["optimizer_state"] for name in trainers))
+        server.stop()
+        Node(self, data, *words)
+        for name in trainers:
+            job = starling.resume(name, steps=3, data=data)
+            self.assertEqual([step.number for step in job], [4, 5, 6])
+            resumed = values(job.export(self.out / f"resumed-{name}"))
+            self.assertLess(distance(resumed, expected[name]) / distance(halfway[name], expected[name]), 0.01)
+
+
 class OneServer(Case):
     def test_rewards_and_divergences_go_on_as_in_one_job(self):
         def course(*jobs):
@@ -101,6 +137,28 @@ class OneServer(Case):
         self.assert_told("goes on at 6.00e-4, as if 25 steps had been planned instead of 20")
         command("job", "export", longer.id, "--format", "jsonl", "--out", self.out / "curve")
         self.assertEqual(json.loads((self.out / "curve").read_text().splitlines()[0])["step"], 21)
+
+    def test_the_next_epoch_follows_a_resume_at_the_rate_that_is_asked_for(self):
+        keys = {"transcripts": chats(ROWS[:4], lambda _: "7"), "trainer": {"learning_rate": 1e-4}}
+        whole = self.train(model={"name": "into-second-epoch", "from": "embedded"}, steps=3, **keys).wait()
+        first = self.train(steps=2, **keys).wait()
+        before = values(first.export(self.out / "before"))
+        faster = starling.resume(first, steps=1, fork="ten-times-faster", trainer={"learning_rate": 1e-3}).wait()
+        after = values(starling.resume(first, steps=1).wait().export(self.out / "after"))
+        change = distance(before, after)
+        self.assertLess(distance(values(whole.export(self.out / "whole")), after), change / 100)
+        self.assertAlmostEqual(distance(values(faster.export(self.out / "faster")), before) / change, 10, delta=0.1)
+
+    def test_a_job_without_its_teacher_is_refused_before_a_fork_is_made(self):
+        def models():
+            return [entry["model"] for entry in command("model", "list")["models"]]
+
+        job = self.train(tasks=ROWS, teacher={"name": "dropped-teacher", "from": "embedded"})
+        job.stop()
+        starling.drop_model("dropped-teacher", data=NODE["data"])
+        until(lambda: "dropped-teacher" not in models())
+        self.assertRaisesRegex(starling.Error, 'no model "dropped-teacher"', starling.resume, job, steps=1, fork="untaught")
+        self.assertNotIn("untaught", models())
 
     def test_the_version_before_a_collapse_is_kept_at_the_defaults(self):
         def collapsing(completions, **_):
