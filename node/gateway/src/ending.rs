@@ -99,6 +99,8 @@ impl Gateway {
         let (played, mut rollouts) = self.records(&members, &reward)?;
         let end = match episode.reached_limit() {
             Some(EpisodeEnd::PromptTooLong) => Some(EpisodeEnd::PromptTooLong),
+            // An agent sees that its completion was cut off, but not that the context did it.
+            Some(EpisodeEnd::Context) if end == Some(EpisodeEnd::MaxTokens) => Some(EpisodeEnd::Context),
             limit => end.or(limit).filter(|end| *end != EpisodeEnd::Done),
         };
         for rollout in &mut rollouts {

@@ -76,6 +76,20 @@ async fn an_overflow_counts_against_the_policy_only_after_its_first_turn() {
 }
 
 #[tokio::test]
+async fn a_cut_that_the_agent_reports_as_max_tokens_ends_as_context_if_the_context_made_it() {
+    for (max_tokens, end) in [(5, EpisodeEnd::MaxTokens), (500, EpisodeEnd::Context)] {
+        let world = World::new();
+        let agent = world.begin().await;
+        world.script([say(&"y".repeat(300))]);
+        let cut = agent.ask(json!([user(&"x".repeat(900))]), json!({ "max_tokens": max_tokens })).await;
+        assert_eq!(cut["choices"][0]["finish_reason"], "length");
+        agent.end(r#"{"reward": 0, "unscored": true, "end": "max_tokens"}"#).await;
+        let rollout = world.rollout().rollout;
+        assert_eq!((rollout.end, rollout.needs_limit_reward()), (Some(end), true));
+    }
+}
+
+#[tokio::test]
 async fn an_agent_that_recovers_from_an_overflow_ends_as_done_and_may_ask_for_masking() {
     let world = World::new();
     let agent = world.begin().await;
