@@ -68,4 +68,6 @@ def case(hint: Any, values: list) -> tuple:
 
 cases = [case(hint, [value_of(hint) for _ in range(8 if hint in (str, Any, Union[int, str]) else 2)]) for hint in PLAIN]
 cases += [case(Optional[hint], [None, value_of(Optional[hint])]) for hint in PLAIN if hint is not Any]
+# The draws may miss the texts that are most easily taken for other values.
+cases += [case(str, ["None", "null", "1.10"]), case(Optional[str], ["Ulm", "1.10"])]
 print(json.dumps([*cases, case(Optional[Any], [None]), case(type(None), [None]), case(Union[int, str], ["1.10", "None"])]))

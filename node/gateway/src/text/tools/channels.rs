@@ -50,6 +50,7 @@ pub(in crate::text) enum CallBody {
 pub(in crate::text) struct ChannelFormat {
     call_body: CallBody,
     state: State,
+    has_refused_call: bool,
 }
 
 #[derive(Debug)]
@@ -69,7 +70,7 @@ fn word_after<'a>(mark: &str, header: &'a str) -> Option<&'a str> {
 
 impl ChannelFormat {
     pub(in crate::text) fn new(call_body: CallBody) -> Self {
-        Self { call_body, state: State::Header(String::new()) }
+        Self { call_body, state: State::Header(String::new()), has_refused_call: false }
     }
 
     /// gpt-oss names the recipient before or after the channel, and also makes calls in the channel of its reasoning.
@@ -123,12 +124,18 @@ impl ToolCallParser for ChannelFormat {
         match (std::mem::replace(&mut self.state, State::Header(String::new())), &mut self.call_body) {
             // The model has answered without a header.
             (State::Header(text), _) if !text.contains("<|") && !text.starts_with(" to=") => content(&text, out),
+            // The header of a call has ended without a message.
+            (State::Header(text), CallBody::Json) if text.contains(TO_FUNCTION) => self.has_refused_call = true,
             (State::JsonCall(arguments), _) if serde_json::from_str::<serde::de::IgnoredAny>(&arguments).is_ok() => {
                 out.push(Piece::CallEnd);
             }
             (State::XmlCall, CallBody::Xml(parser)) => parser.finish(out),
             _ => {}
         }
+    }
+
+    fn has_refused_call(&self) -> bool {
+        self.has_refused_call
     }
 
     fn is_thinking(&self) -> bool {

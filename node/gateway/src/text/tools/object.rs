@@ -149,9 +149,12 @@ impl Call {
                     });
                     names.is_none() || *key != Some(Key::Other) || text == "type" || text == "id"
                 }
+                // A stream may have announced the call already, so a second name cannot replace the first.
+                (JsonEvent::ValueString, 1, Some(Key::Name)) if name.is_some() && arguments.is_some() => false,
                 (JsonEvent::ValueString, 1, Some(Key::Name)) if !text.is_empty() => {
-                    *name = Some(text.to_owned());
-                    names.is_none_or(|names| names.iter().any(|n| n == text))
+                    let is_offered = names.is_none_or(|names| names.iter().any(|n| n == text));
+                    *name = is_offered.then(|| text.to_owned());
+                    is_offered
                 }
                 (JsonEvent::StartObject, 1, Some(Key::Arguments)) if arguments.is_none() => {
                     *arguments = Some((at, None));

@@ -132,10 +132,16 @@ fn name_before(sign: char, text: &str) -> Option<(&str, &str)> {
 /// The string with which `text` begins as JSON, although it has quotes without a backslash, and the text after it.
 fn with_inner_quotes(text: &str) -> Option<(String, &str)> {
     let (quote, text) = text.split_at_checked(1).filter(|(quote, _)| ["'", "\""].contains(quote))?;
+    let after = &text[closing_quotes(text, quote).next()? + 1..];
+    let next = after.trim_start();
     // Python would compute `'a' + 'b'` or `'a'.upper()`, so its text is not what the model meant.
-    let next = text[closing_quotes(text, quote).next()? + 1..].trim_start();
     let is_method = next.strip_prefix('.').and_then(|rest| name_before('(', rest)).is_some();
-    if is_method || next.starts_with(['+', '*', '%', '[']) || next.starts_with("if ") || next.starts_with("or ") {
+    let is_operation = next.starts_with(['+', '*', '%', '[']) || next.starts_with("if ") || next.starts_with("or ");
+    // In `a='x' b='y'`, the second argument would become a part of the first.
+    let is_key = |(name, _): (&str, &str)| name.chars().all(|c| c.is_alphanumeric() || c == '_');
+    let lacks_comma = next.len() < after.len() && name_before('=', next).is_some_and(is_key);
+    let has_triple_quotes = text.starts_with(&quote.repeat(2));
+    if is_method || is_operation || lacks_comma || has_triple_quotes {
         return None;
     }
     let end = closing_quotes(text, quote).find(|at| follows_argument(&text[at + 1..]))?;

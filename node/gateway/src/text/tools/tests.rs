@@ -153,6 +153,8 @@ fn hermes_calls_are_told_from_text() {
     ] {
         check(hermes, bad, [text(bad)]);
     }
+    let renamed = r#"<tool_call>{"name": "a", "arguments": {}, "name": "b"}"#;
+    check(hermes, renamed, call("a", "{}").into_iter().chain([text("\"}")]));
     // The closing part may be missing at the end.
     check(hermes, r#"<tool_call>{"name": "a", "arguments": {}"#, call("a", "{}"));
     check(hermes, r#"<tool_call>{"name": "a", "arguments": {}</tool_call>"#, call("a", "{}"));
@@ -168,6 +170,7 @@ fn an_answer_in_json_is_a_call_only_if_it_calls_an_offered_function() {
     check(json, r#" [{"name": "b", "arguments": {}}, {"name": "calc", "arguments": {}}]"#, two);
     for answer in [
         r#"{"name": "Ada", "arguments": {}}"#,
+        r#"{"parameters": {"x": 1}, "name": "Ada"}"#,
         r#"{"answer": {"name": "calc", "arguments": {}}}"#,
         r#"Well: {"name": "calc", "arguments": {}}"#,
         "[1, 2]",
@@ -186,6 +189,7 @@ fn values_in_xml_are_typed_by_the_schema() {
         ("x", " \"é\"\n\n</b> \\ ", json!(" \"é\"\n\n</b> \\ ")),
         ("x", "", json!("")),
         ("n", " 12 ", json!(12)),
+        ("n", "9007199254740993", json!(9_007_199_254_740_993_u64)),
         ("n", "twelve", json!("twelve")),
         ("on", "True", json!(true)),
         ("on", "false", json!(false)),
