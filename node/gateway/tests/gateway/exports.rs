@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 use starling_gateway::export::{ExportedRow, RowDifference, rows};
 use starling_gateway::supervised::tokenize;
 use starling_gateway::text::ToolFormat;
+use starling_protocol::codec::encode;
 use starling_protocol::rollout::Rollout;
 use std::path::Path;
 
@@ -105,17 +106,21 @@ fn exported(family: &Family, rollout: &Rollout) -> Vec<ExportedRow> {
 /// Returns the number of rows, and the cause of each that has other tokens.
 async fn check(family: &Family, seeds: u64) -> (usize, Vec<String>) {
     let (world, format) = (&family.model.world, family.format());
-    let mut all = Vec::new();
+    let (mut all, mut log_bytes, mut rollout_bytes) = (Vec::new(), 0, 0);
     for seed in 0..seeds {
         let agent = world.begin().await;
         let conversations = converse(family, &agent, seed).await;
-        for row in exported(family, &agent.done().await.rollout) {
+        let rollout = agent.done().await.rollout;
+        log_bytes += rollout.message_log.len();
+        rollout_bytes += encode(&rollout).len();
+        for row in exported(family, &rollout) {
             let essences = |messages: &[Value]| messages.iter().map(essence).collect::<Vec<_>>();
             let messages = essences(json!(row.content)["messages"].as_array().unwrap());
             assert!(conversations.iter().any(|it| essences(it) == messages), "{}, seed {seed}: {row:?}", family.name);
             all.push((format!("seed {seed}"), row));
         }
     }
+    eprintln!("{}: the messages take {log_bytes} of the {rollout_bytes} bytes of {seeds} rollouts", family.name);
     let first = request(CHAT, &function("forecast"), &false.into(), None);
     let answer = json!({ "role": "assistant", "tool_calls": [call("a1b2c3d40", &json!({ "a": "1.10" }))] });
     for path in ["/v1/responses", "/v1/messages"] {
