@@ -109,9 +109,9 @@ class Service(Case):
         link, data, token = self.out / "starling", self.out / "data", "t" * 32
         link.symlink_to(_node.program())
 
-        def install(*words):
+        def install(*words, options=()):
             variables = {"XDG_CONFIG_HOME": str(self.out), "STARLING_HTTP_TOKEN": token, "STARLING_LOG": "info", "USER": "nobody"}
-            words = ["starling", "--data", data, "service", "install", "--device", "cpu", *OPTIONS, "--", *words]
+            words = ["starling", "--data", data, "service", "install", "--device", "cpu", *OPTIONS, *options, "--", *words]
             environment = {**os.environ, **variables, "PATH": str(self.out)}
             return subprocess.run(words, env=environment, capture_output=True, text=True, check=False)
 
@@ -119,6 +119,9 @@ class Service(Case):
         time.sleep(1.1)
         refused = install(brief)
         self.assertEqual((refused.returncode, "got one that ended at" in refused.stderr, (self.out / "systemd").exists()), (2, True, False))
+        with_agent = install(options=["--role", "server", "--role", "client", "--agent", "/bin/cat", "--agent-env", "USER"])
+        for name in ("USER", "PATH"):
+            self.assertRegex(with_agent.stdout, rf"will not get these variables.* {name}\b", with_agent.stderr)
         self.assertRegex(install(command("ticket")["ticket"]).stdout, "(?s)The ticket ends at .*STARLING_LOG.*loginctl enable-linger")
         self.assertIn(f'"{link}"', (self.out / "systemd/user/starling.service").read_text())
         Node(self, data, program=[link, "--data", data, "service", "run"])

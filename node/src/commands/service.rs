@@ -20,8 +20,18 @@ use std::path::PathBuf;
 const FILE: &str = "service.json";
 const LOG: &str = "node.log";
 /// The beginnings of the variables that a node or its engines read, although they stand for no option.
-const READ_VARIABLES: [&str; 8] =
-    ["STARLING_LOG", "CUDA_VISIBLE_", "VK_", "HF_HOME", "HF_ENDPOINT", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY"];
+const READ_VARIABLES: [&str; 10] = [
+    "STARLING_LOG",
+    "CUDA_VISIBLE_",
+    "VK_",
+    "LD_LIBRARY_PATH",
+    "HF_HOME",
+    "HF_HUB_",
+    "HF_ENDPOINT",
+    "HTTP_PROXY",
+    "HTTPS_PROXY",
+    "ALL_PROXY",
+];
 
 #[derive(Debug, Subcommand)]
 pub enum ServiceCommand {
@@ -93,7 +103,7 @@ pub fn install(data: &DataDir, args: &InstallArgs, json: bool) -> anyhow::Result
     let command = [program.as_str(), "--data", &text(&directory)?, "service", "run"];
     data.write_private_json(FILE, &saved)?;
     let entry = autostart::install(&command, &directory.join(LOG)).context("cannot install the service")?;
-    let unsaved = unsaved_variables();
+    let unsaved = unsaved_variables(&args.run);
     print(json, &json!({ "file": entry, "ticket_ends": ticket_ends, "unsaved_variables": unsaved }), || {
         let mut lines = vec![
             format!("The node will start at your next login, through {}.", entry.display()),
@@ -136,9 +146,15 @@ fn with_variables(mut words: Vec<String>) -> anyhow::Result<Vec<String>> {
     Ok(words)
 }
 
-fn unsaved_variables() -> Vec<String> {
+/// This terminal's variables on which a node with `args` depends. The `PATH` decides which Python an agent gets.
+fn unsaved_variables(args: &RunArgs) -> Vec<String> {
     let names = std::env::vars_os().filter_map(|(name, _)| name.into_string().ok());
-    names.filter(|name| READ_VARIABLES.iter().any(|start| name.to_uppercase().starts_with(start))).collect()
+    let is_read = |name: &String| {
+        READ_VARIABLES.iter().any(|start| name.to_uppercase().starts_with(start))
+            || args.agents.agent_env.contains(name)
+            || (args.agents.agent.is_some() && name.eq_ignore_ascii_case("PATH"))
+    };
+    names.filter(is_read).collect()
 }
 
 /// Has the log written into the data directory too. Windows closes a service's console when the program ends.
