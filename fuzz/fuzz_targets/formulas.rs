@@ -12,7 +12,7 @@ fuzz_target!(|text: &str| {
     let loss = LossFormula::from(lines_for("loss"));
     let token = |logp| TokenInputs { logp, advantage: -1.0, weight: 1.0, ..TokenInputs::default() };
     if let Ok((losses, _)) = loss.differentiate(&[token(0.0), token(-2.0)]) {
-        assert!(losses.iter().all(|it| (it.value + it.by_logp + it.by_entropy).is_finite()));
+        assert!(losses.iter().flat_map(|it| [it.value, it.by_logp, it.by_entropy]).all(f32::is_finite));
     }
     let advantage = AdvantageFormula::from(lines_for("advantage"));
     if let Ok((advantages, _)) = advantage.advantages(&[0.0.into(), 1.0.into()]) {
