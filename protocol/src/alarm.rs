@@ -3,6 +3,9 @@
 //! The mean divergence of a step's trained tokens, each over two outcomes (it is drawn, another one is), says how far the policy
 //! that is trained is from the one that sampled. It is about 0 on fresh data of the same program, some 1e-3 between two programs or versions; a
 //! mean that goes on rising comes before a collapse (prime-rl's documentation calls it the first sign).
+//!
+//! A model that learns well moves the same way in each step, and a divergence grows with the square of the distance. The alarm
+//! therefore divides the mismatch by the square of the staleness, which leaves that of a single step.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -37,8 +40,9 @@ impl MismatchWatch {
         Self { limit, recent: VecDeque::with_capacity(2 * WINDOW) }
     }
 
-    /// Takes the next step's mismatch KL, nats a token, and says whether it raises the alarm.
-    pub fn observe(&mut self, mismatch_kl: f64) -> Option<MismatchAlarm> {
+    /// Takes the next step's mismatch KL, nats a token, and its mean staleness. Says whether it raises the alarm.
+    pub fn observe(&mut self, mismatch_kl: f64, staleness: f64) -> Option<MismatchAlarm> {
+        let mismatch_kl = mismatch_kl / (staleness * staleness).max(1.0);
         if self.recent.len() == 2 * WINDOW {
             self.recent.pop_front();
         }
@@ -69,20 +73,20 @@ mod tests {
     #[test]
     fn two_steps_above_the_limit_and_a_steady_rise_raise_it_and_noise_does_not() {
         let mut watch = MismatchWatch::new(0.05);
-        assert_eq!([0.0, 0.2, 0.01, 0.06].map(|kl| watch.observe(kl)), [None; 4], "one step is none");
-        assert_eq!(watch.observe(0.06), Some(MismatchAlarm::AboveLimit));
-        assert_eq!(watch.observe(f64::NAN), Some(MismatchAlarm::AboveLimit));
+        assert_eq!([0.0, 0.2, 0.01, 0.06].map(|kl| watch.observe(kl, 1.0)), [None; 4], "one step is none");
+        assert_eq!(watch.observe(0.06, 0.0), Some(MismatchAlarm::AboveLimit));
+        assert_eq!(watch.observe(f64::NAN, 1.0), Some(MismatchAlarm::AboveLimit));
         let mut watch = MismatchWatch::new(0.05);
-        let rise: Vec<_> = (0..14).map(|i| watch.observe(0.001 * 1.3f64.powi(i))).collect();
+        let rise: Vec<_> = (0..14).map(|i| watch.observe(0.001 * 1.3f64.powi(i), 1.0)).collect();
         assert_eq!(rise[..9], [None; 9], "two windows are not full yet");
         assert_eq!(rise[13], Some(MismatchAlarm::Rising), "3.7 times as high as five steps before, at 0.03");
         let mut watch = MismatchWatch::new(0.05);
-        assert!((0..40).all(|i| watch.observe(if i % 20 < 10 { 1e-6 } else { 1e-3 }).is_none()));
+        assert!((0..40).all(|i| watch.observe(if i % 20 < 10 { 1e-6 } else { 1e-3 }, 1.0).is_none()));
     }
 
     #[test]
     fn a_single_spike_is_no_rise() {
         let mut watch = MismatchWatch::new(0.05);
-        assert!((0..20).all(|i| watch.observe(if i == 12 { 0.04 } else { 0.002 }).is_none()));
+        assert!((0..20).all(|i| watch.observe(if i == 12 { 0.04 } else { 0.002 }, 1.0).is_none()));
     }
 }

@@ -368,6 +368,7 @@ impl ModelState {
                     lowest_rewards: Default::default(),
                     failure: None,
                     stopped_by: None,
+                    rate_factor: None,
                 };
                 self.take_over(&mut submitted);
                 self.jobs.push(submitted);
@@ -534,6 +535,7 @@ impl ModelState {
         job.steps += 1;
         job.sets.clone_from(&step.sets);
         job.note_outcomes(&step.outcomes);
+        job.rate_factor = step.metrics.rate_factor.or(job.rate_factor);
         for (set, reward) in &step.metrics.lowest_rewards {
             job.note_reward(set, *reward);
         }

@@ -118,6 +118,9 @@ pub struct TrainerSpec {
     pub gradient_checkpointing: bool,
     /// Number format of the published weights.
     pub dtype: WeightDtype,
+    /// The `update_kl` towards which the learning rate is steered, nats a token; `None`: the rate follows its schedule alone.
+    #[serde(default)]
+    pub update_kl_target: Option<f64>,
     /// Number of versions before the current one whose weights the trainer keeps: see [`JobSpec::trainer_spec`].
     #[serde(skip)]
     pub former_versions: u32,
@@ -145,6 +148,7 @@ impl Default for TrainerSpec {
             lora: None,
             gradient_checkpointing: false,
             dtype: WeightDtype::F32,
+            update_kl_target: None,
             former_versions: 0,
         }
     }
@@ -392,7 +396,7 @@ impl JobSpec {
     /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
     #[must_use]
     pub fn revision(&self) -> u32 {
-        if self.resumes.is_some() || self.keep_every.is_some() {
+        if self.resumes.is_some() || self.keep_every.is_some() || self.trainer.update_kl_target.is_some() {
             return crate::wire::MEETING_REVISION;
         }
         let has_formula = self.trainer.algorithm.loss_formula().is_some() || self.advantage_formulas().next().is_some();
@@ -492,6 +496,9 @@ impl JobSpec {
             "a finite number above 0",
             t.mismatch_kl_alarm,
         )?;
+        if let Some(target) = t.update_kl_target {
+            need(target > 0.0 && target.is_finite(), "trainer.update_kl_target", "a finite number above 0", target)?;
+        }
         t.algorithm.validate()?;
         if let Some(lora) = &t.lora {
             lora.validate()?;

@@ -60,6 +60,9 @@ pub struct JobState {
     /// The node at which somebody stopped it.
     #[serde(default)]
     pub stopped_by: Option<NodeId>,
+    /// The factor of its learning rate, if steps have [steered](crate::steering) it.
+    #[serde(default)]
+    pub rate_factor: Option<f64>,
 }
 
 impl JobState {

@@ -65,6 +65,7 @@ pub mod shared_step;
 pub mod signed;
 mod statistics;
 pub mod status;
+pub mod steering;
 pub mod step;
 pub mod task;
 pub mod task_line;

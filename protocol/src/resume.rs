@@ -209,6 +209,8 @@ impl ModelState {
                 return;
             }
         };
+        let steering = |spec: &JobSpec| spec.trainer.update_kl_target.map(|_| spec.trainer.learning_rate);
+        job.rate_factor = source.rate_factor.filter(|_| steering(&job.spec) == steering(&source.spec));
         if job.spec.tasks.iter().map(|set| &set.train).eq(source.spec.tasks.iter().map(|set| &set.train)) {
             job.lowest_rewards = source.lowest_rewards;
             if job.spec.draw_by_difficulty {

@@ -1,5 +1,6 @@
 //! What a model's log keeps of each optimizer step and each evaluation.
 
+mod advice;
 mod episodes;
 mod equal_rewards;
 mod grammar;
@@ -9,6 +10,7 @@ mod reward_drop;
 mod stats;
 mod unused;
 
+pub use advice::{Advice, AdviceWatch};
 pub use episodes::{EndCounts, EpisodeStats};
 pub(crate) use episodes::{EpisodeSummary, rewards_of};
 pub use equal_rewards::EqualRewardsCause;
@@ -39,7 +41,8 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// Figures of a step, for people and plots. Only `lowest_rewards` and `accepted_volunteers` have an effect on training.
+/// Figures of a step, for people and plots. Only `lowest_rewards`, `accepted_volunteers` and `rate_factor` have an
+/// effect on training.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StepMetrics {
     /// Mean reward of the consumed episodes, per task set.
@@ -179,6 +182,13 @@ pub struct StepMetrics {
     /// runs an older release.
     #[serde(default)]
     pub limit_rewards: Vec<LimitReward>,
+    /// KL divergence between the policies before and after the update, in the same terms as `mismatch_kl`; null if the step
+    /// did not measure it, and while a voter runs an older release.
+    pub update_kl: Option<f64>,
+    /// The factor of the learning rate in the following steps, if this step has steered it.
+    pub rate_factor: Option<f64>,
+    /// A setting that would make the job learn faster, in the step that found it; null while a voter runs an older release.
+    pub advice: Option<Advice>,
 }
 
 /// The reward of a group's episodes that reached a limit and got none from their agent.
@@ -288,7 +298,8 @@ impl StepCommitted {
     #[must_use]
     pub fn revision(&self) -> u32 {
         let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, volunteers, .. } = &self.metrics;
-        if !self.metrics.limit_rewards.is_empty() {
+        let StepMetrics { limit_rewards, update_kl, rate_factor, advice, .. } = &self.metrics;
+        if !limit_rewards.is_empty() || update_kl.is_some() || rate_factor.is_some() || advice.is_some() {
             return MEETING_REVISION;
         }
         if self.metrics.needs_agents_revision() {
@@ -306,6 +317,7 @@ impl StepCommitted {
     pub fn for_older_voters(mut self) -> Self {
         if self.revision() == MEETING_REVISION {
             self.metrics.limit_rewards.clear();
+            (self.metrics.update_kl, self.metrics.rate_factor, self.metrics.advice) = (None, None, None);
         } else if self.revision() == AGENTS_REVISION {
             self.metrics.grammar = None;
             self.metrics.episode_stats = None;

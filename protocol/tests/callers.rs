@@ -32,6 +32,7 @@ fn ledger_of(term: u64, spec: JobSpec) -> Ledger {
         end: None,
         failure: None,
         stopped_by: None,
+        rate_factor: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

@@ -116,6 +116,8 @@ class TrainerSettings(TypedDict, total=False):
 
     learning_rate: Optional[float]
     """AdamW's peak learning rate. The default depends on the model's size."""
+    update_kl_target: Optional[float]
+    """Steers the learning rate so that each update changes the policy by this KL divergence, such as 0.005."""
     schedule: ScheduleSettings
     """The warmup and the decay of the learning rate."""
     weight_decay: float

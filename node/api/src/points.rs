@@ -55,6 +55,7 @@ impl Point {
             ]);
         }
         train.extend(m.teacher_kl.map(|kl| ("teacher_kl", kl)));
+        train.extend(m.update_kl.map(|kl| ("update_kl", kl)));
         let mut values: BTreeMap<_, _> =
             train.into_iter().map(|(name, value)| (format!("train/{name}"), value)).collect();
         for (phase, ms) in [("collect", m.collect_ms), ("train", m.train_ms), ("replicate", m.replicate_ms)] {

@@ -53,6 +53,7 @@ pub fn warnings(step: &StepMetrics, group_size: Option<u64>) -> Vec<String> {
         step.images.as_ref().and_then(|images| images.warning()),
         step.grammar.as_ref().and_then(|grammar| grammar.warning()),
         step.reward_drop.as_ref().map(ToString::to_string),
+        step.advice.map(|advice| advice.to_string()),
         unscored.map(|share| {
             format!(
                 "the teacher did not score {:.0} % of the sequences, which may exceed its context",

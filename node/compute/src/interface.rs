@@ -208,6 +208,8 @@ pub struct StepInput {
     pub images: Images,
     /// The learning rate that the schedule gives for this step.
     pub learning_rate: f64,
+    /// As [`crate::TrainerConfig::measured_episodes`].
+    pub measured_episodes: usize,
 }
 
 /// Samples from one model. It stops when the last handle drops; running requests end with an error.

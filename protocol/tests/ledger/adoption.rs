@@ -116,6 +116,7 @@ fn a_task_that_the_jobs_order_has_not_come_to_is_not_adopted() {
         end: None,
         failure: None,
         stopped_by: None,
+        rate_factor: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

@@ -13,6 +13,6 @@ mod order;
 mod schedule;
 mod sets;
 mod stragglers;
-mod support;
+pub(crate) mod support;
 mod untrusted;
 mod whole_groups;

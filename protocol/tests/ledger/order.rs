@@ -35,6 +35,7 @@ impl Job {
             end: None,
             failure: None,
             stopped_by: None,
+            rate_factor: None,
             difficulties: Vec::new(),
             lowest_rewards: Default::default(),
         };

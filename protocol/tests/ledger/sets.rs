@@ -42,6 +42,7 @@ fn each_set_has_its_scheduled_share_however_slow_or_broken_it_is() {
         end: None,
         failure: None,
         stopped_by: None,
+        rate_factor: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

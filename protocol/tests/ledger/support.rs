@@ -70,6 +70,7 @@ pub(crate) fn ledger_of_job(job: JobId, spec: JobSpec, len_bytes: u32) -> Ledger
         end: None,
         failure: None,
         stopped_by: None,
+        rate_factor: None,
         difficulties: Vec::new(),
         lowest_rewards: Default::default(),
     };

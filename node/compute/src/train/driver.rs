@@ -13,6 +13,7 @@ use super::adamw::AdamW;
 use super::batch::{self, BatchSize, check_samples, used};
 use super::checks;
 use super::loss::{Loss, LossSums, TokenTerm};
+use super::update_size::BeforeUpdate;
 use crate::{Sample, StepReport, TrainError, TrainerConfig};
 
 /// What a step needs of a trainer.
@@ -218,9 +219,13 @@ pub fn step_of(
     if passed.len() < batch.len() && passed.iter().all(|sample| used(&sample.loss_mask) == 0) {
         return Ok(StepReport { left_out, checks, ..StepReport::default() });
     }
-    let mut report = minibatches(loss, model, config, &passed)?;
+    let mut before = BeforeUpdate::new(config.measured_episodes);
+    before.add(model, &passed)?;
+    let report = minibatches(loss, model, config, &passed)?;
+    let mut report = before.compare(model, report);
     checks.append(&mut report.checks);
-    Ok(StepReport { left_out, checks, step_ms: start.elapsed().as_secs_f64() * 1e3, ..report })
+    let step_ms = start.elapsed().saturating_sub(report.measuring).as_secs_f64() * 1e3;
+    Ok(StepReport { left_out, checks, step_ms, ..report })
 }
 
 /// The most tokens that a pass computes within so much memory.

@@ -148,6 +148,11 @@ fn divergence(behaviour: f32, trained: f32, log_k: f32) -> f64 {
     -drawn * f64::from(log_k) - others
 }
 
+/// [`divergence`] between two log-probabilities of a token.
+pub(super) fn divergence_of(from: f32, to: f32) -> f64 {
+    divergence(from, to, Ratios(false).log(to, from))
+}
+
 impl Loss {
     /// Cross-entropy on every trained token; advantages do not count.
     pub fn cross_entropy() -> Self {

@@ -9,3 +9,4 @@ pub(crate) mod options;
 pub mod parts;
 pub(crate) mod report;
 pub mod shared;
+mod update_size;

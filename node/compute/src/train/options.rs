@@ -55,6 +55,8 @@ pub struct TrainerConfig {
     pub multiplies_in_f32: bool,
     /// Number of versions before the current one whose weights are kept, to check stale tokens against.
     pub former_versions: usize,
+    /// The most episodes that a step scores before and after its update, for [`crate::StepReport::update_kl`].
+    pub measured_episodes: usize,
 }
 
 impl Default for TrainerConfig {
@@ -80,6 +82,7 @@ impl Default for TrainerConfig {
             share_prefixes: true,
             multiplies_in_f32: false,
             former_versions: 0,
+            measured_episodes: 0,
         }
     }
 }
@@ -161,6 +164,7 @@ impl TrainerOptions {
             share_prefixes: true,
             multiplies_in_f32: false,
             former_versions: spec.former_versions as usize,
+            measured_episodes: 0,
         }
     }
 }

@@ -3,6 +3,7 @@
 use starling_protocol::step::{LeftOutSamples, StepGrammar, StepImages};
 use starling_protocol::volunteers::TokenCheck;
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// Figures of one step.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -41,7 +42,7 @@ pub struct StepReport {
     /// Model FLOPs utilization: the operations of the forward and backward passes over wall-clock time, as a share of
     /// the speed of the same threads in a large product; 0 where it was not measured.
     pub mfu: f64,
-    /// Wall-clock time in milliseconds.
+    /// Wall-clock time in milliseconds, without `measuring`.
     pub step_ms: f64,
     /// Samples that did not fit into [`crate::TrainerConfig::activation_bytes`]. No other figure counts them.
     pub left_out: Option<LeftOutSamples>,
@@ -50,4 +51,8 @@ pub struct StepReport {
     pub checks: Vec<TokenCheck>,
     /// [`crate::ReplayReport::figures`], which the leader adds.
     pub grammar: StepGrammar,
+    /// As `mismatch_kl`, between the policies before and after the step, if it has [measured](crate::TrainerConfig::measured_episodes) that.
+    pub update_kl: Option<f64>,
+    /// The time that this measurement took.
+    pub measuring: Duration,
 }

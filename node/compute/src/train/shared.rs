@@ -7,6 +7,7 @@ use super::batch::{self, BatchSize, check_samples};
 use super::checks;
 use super::driver::{self, TrainableModel};
 use super::loss::{Loss, LossSums};
+use super::update_size::BeforeUpdate;
 use crate::{Sample, StepReport, TrainError, TrainerConfig};
 use serde::{Deserialize, Serialize};
 use starling_checkpoint::lora::AdapterLayout;
@@ -104,6 +105,16 @@ pub fn add_part(
     planned: BatchSize,
     samples: &[Sample],
 ) -> Result<PartReport, TrainError> {
+    add_measured_part(model, config, planned, samples, &mut BeforeUpdate::new(0))
+}
+
+fn add_measured_part(
+    model: &mut dyn TrainableModel,
+    config: &TrainerConfig,
+    planned: BatchSize,
+    samples: &[Sample],
+    before: &mut BeforeUpdate,
+) -> Result<PartReport, TrainError> {
     let loss = Loss { spec: config.algorithm.clone(), has_behaviour: true };
     check_samples(model.limits(), samples, true)?;
     let (fitting, left_out) = driver::leave_out(model, samples);
@@ -112,6 +123,7 @@ pub fn add_part(
     let size = BatchSize::of(&passed);
     let mut sums = LossSums::default();
     if size.tokens > 0 {
+        before.add(model, &passed)?;
         let mut terms = driver::look_back(&loss, model, &passed, 1)?;
         sums.lines = driver::prepare_terms(&loss, model, &passed, &mut terms, planned, false)?;
         let trained_tokens = planned.tokens;
@@ -192,12 +204,15 @@ pub fn lead(
 ) -> Result<StepReport, TrainError> {
     let (start, layout) = (Instant::now(), layout_of(model)?);
     model.clear_gradient()?;
-    let mut total = add_part(model, config, work.planned, own)?;
+    let mut before = BeforeUpdate::new(config.measured_episodes);
+    let mut total = add_measured_part(model, config, work.planned, own, &mut before)?;
     // Kept apart until the end, since PyTorch's gradient is on a GPU and each copy of it takes time.
     let mut others: Option<Vec<Vec<f32>>> = None;
     loop {
         match work.queue.blocking_recv().ok_or(TrainError::Stopped)? {
-            Work::Part { samples, done } => drop(done.send(add_part(model, config, work.planned, &samples)?)),
+            Work::Part { samples, done } => {
+                drop(done.send(add_measured_part(model, config, work.planned, &samples, &mut before)?))
+            }
             Work::Sum { sum, added } => {
                 let read = read_sum(&layout, &sum).map(|values| others = Some(plus(values, others.take())));
                 added.send(read).map_err(|_abandoned| TrainError::Stopped)?;
@@ -210,7 +225,8 @@ pub fn lead(
         model.set_gradient(gradient)?;
     }
     let report = finish(model, config, work.planned, total)?;
-    Ok(StepReport { step_ms: start.elapsed().as_secs_f64() * 1e3, ..report })
+    let report = before.compare(model, report);
+    Ok(StepReport { step_ms: start.elapsed().saturating_sub(report.measuring).as_secs_f64() * 1e3, ..report })
 }
 
 /// A contributor's side: computes its parts, and returns the sum of their gradients in f32. The weights do not change.

@@ -105,7 +105,7 @@ async fn time_step(
     spec: &TrainerSpec,
 ) -> Result<Duration, ComputeError> {
     let trainer = compute.start_trainer(config, start, spec)?;
-    let input = || StepInput { samples: batch(), learning_rate: spec.learning_rate, images: Default::default() };
+    let input = || StepInput { samples: batch(), learning_rate: spec.learning_rate, ..StepInput::default() };
     trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;
     let begun = Instant::now();
     trainer.step(input()).await.map_err(|_dropped| ComputeError::TrainerEnded)??;

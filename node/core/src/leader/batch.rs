@@ -251,6 +251,7 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
         correction_weight: r.correction_weight,
         ratios_out_of_range: r.ratios_out_of_range,
         mismatch_kl: r.mismatch_kl,
+        update_kl: r.update_kl,
         reference_kl: r.reference_kl,
         entropy: r.entropy,
         loss_formula: r.loss_formula.clone(),

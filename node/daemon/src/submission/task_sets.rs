@@ -82,9 +82,14 @@ pub(crate) fn check_voters(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminE
     if old.is_empty() {
         return Ok(());
     }
-    let feature = match spec.tasks.iter().any(|set| set.indexes().next().is_some()) {
-        true => "a task set has more than 256 MiB or a task of more than 64 KiB",
-        false => "the job has `transcripts`, `teacher` or `evaluate.patience`",
+    let feature = if spec.trainer.update_kl_target.is_some() {
+        "the job has `trainer.update_kl_target`"
+    } else if spec.keep_every.is_some() {
+        "the job has `keep_every`"
+    } else if spec.tasks.iter().any(|set| set.indexes().next().is_some()) {
+        "a task set has more than 256 MiB or a task of more than 64 KiB"
+    } else {
+        "the job has `[episode]`, a formula, `transcripts`, `teacher`, `evaluate.patience` or another recent key"
     };
     Err(AdminError::conflict(format!(
         "{feature}, which takes a newer release on all voters of {}: update {}",

@@ -14,6 +14,7 @@ use starling_protocol::shared_step::Ability;
 impl BlockingTrainer for Trainer {
     fn step(&mut self, input: &StepInput, shared: Option<&mut SharedWork>) -> Result<Stepped, ComputeError> {
         self.set_learning_rate(input.learning_rate);
+        self.set_measured_episodes(input.measured_episodes);
         let report = match shared {
             Some(work) => self.lead(&input.samples, work),
             // A batch whose groups all have equal rewards has no gradient: it is consumed, and the weights stay as they are.

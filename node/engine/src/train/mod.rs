@@ -203,6 +203,11 @@ impl Trainer {
         self.options.set_learning_rate(lr);
     }
 
+    /// Sets [`TrainerConfig::measured_episodes`] for later steps.
+    pub fn set_measured_episodes(&mut self, episodes: usize) {
+        self.options.measured_episodes = episodes;
+    }
+
     /// The weights that the model computes with now, which later training does not change: the base with the adapters,
     /// or else a copy of all weights in f32.
     ///

@@ -184,3 +184,25 @@ fn a_contributor_without_the_version_that_drew_stale_tokens_takes_no_part_with_t
     let outcome = feed(work, &mut PartReport::default(), |work| contributor.contribute(work, WeightDtype::F32));
     assert!(matches!(outcome, Err(TrainError::Sample { field: "staleness", .. })), "{outcome:?}");
 }
+
+#[test]
+fn the_size_of_an_update_is_the_mismatch_that_it_causes_alone_and_in_a_shared_step() {
+    let (versions, _) = versions_and_batch();
+    let start = |measured_episodes| {
+        let mut trainer = following(&AlgorithmSpec::default(), &versions);
+        trainer.set_measured_episodes(measured_episodes);
+        trainer
+    };
+    let (mut unmeasured, mut lone, mut leader) = (start(0), start(2), start(2));
+    let batch = sampled(&lone.weights().unwrap(), &Device::Cpu.into(), 0);
+    assert_eq!(unmeasured.step(&batch).unwrap().update_kl, None);
+    let alone = lone.step(&batch).unwrap().update_kl.unwrap();
+    assert_eq!(first_moment(&lone), first_moment(&unmeasured), "the measurement changes no update");
+
+    let parts = (BatchSize::of(&batch), &[&batch[..1], &batch[1..]][..], vec![]);
+    let shared = feed(parts, &mut PartReport::default(), |work| leader.lead(&[], work)).unwrap().update_kl.unwrap();
+    // The inference engine has given these samples the log-probabilities of the weights before the update.
+    let expected = unmeasured.step(&batch[..2]).unwrap().mismatch_kl;
+    assert!(expected > 1e-3, "{expected}");
+    assert!([alone, shared].iter().all(|got| (got / expected - 1.0).abs() < 1e-2), "{alone}, {shared}, {expected}");
+}

@@ -136,6 +136,7 @@ impl BlockingTrainer for Trainer {
         self.run(true, |torch| {
             let start = Instant::now();
             torch.set_learning_rate(input.learning_rate);
+            torch.set_measured_episodes(input.measured_episodes);
             let report = torch.step_with(&input.samples, &input.images, shared);
             if let (Err(why), true) = (&report, torch.is_lost_to_batch()) {
                 bad_batch.note(&input.samples, why.to_string());

@@ -228,6 +228,11 @@ impl TorchTrainer {
         self.config.set_learning_rate(lr);
     }
 
+    /// Sets [`TrainerConfig::measured_episodes`] for later steps.
+    pub fn set_measured_episodes(&mut self, episodes: usize) {
+        self.config.measured_episodes = episodes;
+    }
+
     /// One step of the configured algorithm, as the built-in engine's `Trainer::step`.
     ///
     /// # Errors

@@ -65,6 +65,8 @@ impl Pair {
     /// Both make a step. Their reports, moments and updates must agree within `tolerance`.
     fn step(&mut self, seed: u32, tolerance: f64) -> StepReport {
         let (batch, [before, _]) = (sampled(&mut self.torch, batch(seed)), self.masters());
+        self.config.measured_episodes = 2;
+        self.builtin.set_measured_episodes(2);
         let ours = self.builtin.step(&batch).unwrap();
         let theirs = driver::step(&mut self.torch, &self.config, &batch).unwrap();
         let case = format!("{:?}, {} minibatches", self.config.algorithm.preset, self.config.minibatches);
@@ -76,6 +78,11 @@ impl Pair {
         };
         let is_near = |(a, b): (&f64, f64)| (a - b).abs() <= tolerance * a.abs().max(1.0);
         assert!(figures(&ours).iter().zip(figures(&theirs)).all(is_near), "{case}: {ours:?} {theirs:?}");
+        let update_kls = [&ours, &theirs].map(|report| report.update_kl.unwrap());
+        assert!(
+            (update_kls[0] - update_kls[1]).abs() <= 10.0 * tolerance * update_kls[0] + 1e-6,
+            "{case}: {update_kls:?}"
+        );
         let states = [self.builtin.optimizer_state().unwrap(), state_of(&mut self.torch)];
         let [m, v] = ["m.", "v."].map(|part| relative_error(&values(&states[1], part), &values(&states[0], part), &[]));
         let [after, their_after] = self.masters();

@@ -227,6 +227,7 @@ impl JobFile {
                 lora: t.lora.as_ref().map(LoraTable::spec),
                 gradient_checkpointing: t.gradient_checkpointing,
                 dtype: t.dtype,
+                update_kl_target: t.update_kl_target,
                 former_versions: 0,
             },
             tasks: Vec::new(),

@@ -75,7 +75,9 @@ impl JobRun<'_> {
             StepMetrics { train_ms, replicate_ms: millis(replicating), ..self.metrics(&t, &stepped.report) };
         self.add_figures_of_ledger(&mut metrics);
         self.sharing.add_shares(&t.batch, &mut metrics);
-        self.warnings.observe(&self.leader.model, &t, &mut metrics);
+        let done_steps = self.done_steps();
+        metrics.rate_factor = self.rate.note_step(&self.spec, done_steps, &stepped.report);
+        self.warnings.observe(&self.spec, done_steps, &t, &mut metrics);
         let of_volunteers = metrics.volunteers.clone();
         let mut shares = StepShares::default();
         shares.add(&metrics);

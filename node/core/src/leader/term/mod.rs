@@ -3,6 +3,7 @@
 mod commit;
 mod failure;
 mod keeping;
+mod learning_rate;
 mod progress;
 mod replay;
 mod warnings;
@@ -27,6 +28,7 @@ use crate::task::Task;
 use crate::task_sets::TaskReadError;
 use crate::watch;
 use futures::FutureExt;
+use learning_rate::RateControl;
 use parking_lot::Mutex;
 use replay::Replayer;
 use starling_checkpoint::ModelShape;
@@ -253,6 +255,7 @@ struct JobRun<'a> {
     /// The servers that did not take a step's weights in time.
     passed_over: Mutex<BTreeSet<NodeId>>,
     warnings: StepWarnings,
+    rate: RateControl,
     /// The ledger's counts when the last step was proposed.
     logged_counts: LedgerCounts,
     source: Box<dyn BatchSource>,
@@ -344,6 +347,7 @@ impl<'a> JobRun<'a> {
             leader,
             term,
             sharing: Sharing::new(leader.clone(), term, job.clone()),
+            rate: RateControl::new(&job),
             job,
             trainer,
             state: state.clone(),
@@ -622,7 +626,6 @@ impl<'a> JobRun<'a> {
     ) {
         let Some(LoadedTrainer { trainer, .. }) = &self.trainer else { return };
         let spec = &self.job.spec;
-        let done_steps = self.leader.with_ledger(|l| l.job().run_steps()).unwrap_or_default();
         let volunteers = self.leader.unproven(spec.strangers, &batch);
         let samples = match (attempt, prepared.as_ref().and_then(|it| it.samples.as_ref())) {
             (Attempt::Skip, _) => Vec::new(),
@@ -644,7 +647,8 @@ impl<'a> JobRun<'a> {
         let input = StepInput {
             samples,
             images: prepared.as_ref().map(|it| it.images.clone()).unwrap_or_default(),
-            learning_rate: spec.trainer.learning_rate * spec.trainer.schedule.factor(done_steps, spec.planned_steps()),
+            learning_rate: self.rate.learning_rate(spec, self.done_steps()),
+            measured_episodes: self.rate.measured_episodes(spec),
         };
         let done = self.sharing.begin(&**trainer, input, attempt == Attempt::First);
         let device = Some(self.leader.context.hosting.begin_training());
@@ -672,6 +676,11 @@ impl<'a> JobRun<'a> {
         };
         self.train(t.batch, t.prepared, attempt, (t.collect_ms, Instant::now()));
         Ok(())
+    }
+
+    /// The committed steps of the job and of those that it resumes.
+    fn done_steps(&self) -> u64 {
+        self.leader.with_ledger(|l| l.job().run_steps()).unwrap_or_default()
     }
 
     fn trainer_health(&self) -> Option<TrainerHealth> {

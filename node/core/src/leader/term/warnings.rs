@@ -5,9 +5,9 @@ mod idle;
 use super::{Attempt, Training};
 use crate::leader::batch::lacks_tempered_logprobs;
 use idle::Idle;
-use starling_protocol::ModelName;
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
-use starling_protocol::step::{RewardDrop, RewardWatch, StepGrammar, StepImages, StepMetrics};
+use starling_protocol::job::JobSpec;
+use starling_protocol::step::{AdviceWatch, RewardDrop, RewardWatch, StepGrammar, StepImages, StepMetrics};
 
 pub(super) struct StepWarnings {
     mismatch_limit: f64,
@@ -19,6 +19,7 @@ pub(super) struct StepWarnings {
     left_out: Vec<String>,
     /// The reasons why the last steps trained nothing, if they did not.
     idle: Option<Idle>,
+    advice: AdviceWatch,
     rewards: RewardWatch,
     reward_drop: Option<RewardDrop>,
     /// Whether the log has the warning that completions of older releases train at temperature 1.
@@ -34,6 +35,7 @@ impl StepWarnings {
             alarm: None,
             left_out: Vec::new(),
             idle: None,
+            advice: AdviceWatch::default(),
             rewards: RewardWatch::default(),
             reward_drop: None,
             warned_of_temperature: false,
@@ -41,8 +43,8 @@ impl StepWarnings {
     }
 
     /// Logs what is wrong with a step, and sets the alarm in its metrics.
-    pub(super) fn observe(&mut self, model: &ModelName, t: &Training, metrics: &mut StepMetrics) {
-        let version = t.batch.next;
+    pub(super) fn observe(&mut self, spec: &JobSpec, done_steps: u64, t: &Training, metrics: &mut StepMetrics) {
+        let (model, version) = (&spec.model, t.batch.next);
         if !self.warned_of_temperature && lacks_tempered_logprobs(&t.batch) {
             self.warned_of_temperature = true;
             tracing::warn!(
@@ -52,7 +54,7 @@ impl StepWarnings {
             );
         }
         if metrics.trained_tokens > 0 {
-            metrics.mismatch_alarm = self.mismatch.observe(metrics.mismatch_kl);
+            metrics.mismatch_alarm = self.mismatch.observe(metrics.mismatch_kl, metrics.staleness_mean);
             self.alarm = metrics.mismatch_alarm.map(|alarm| {
                 let limit = self.mismatch_limit;
                 let (kl, what) =
@@ -67,6 +69,10 @@ impl StepWarnings {
                 tracing::warn!(%model, %version, "{idle}");
             }
             self.idle = idle;
+        }
+        metrics.advice = self.advice.observe(spec, done_steps, metrics);
+        if let Some(advice) = metrics.advice {
+            tracing::warn!(%model, %version, "{advice}");
         }
         metrics.reward_drop = self.rewards.observe(&metrics.reward);
         if let Some(dropped) = metrics.reward_drop.as_ref().filter(|_| self.reward_drop.is_none()) {

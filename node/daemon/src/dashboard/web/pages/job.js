@@ -230,10 +230,11 @@ const BOTTLENECKS = new Map([
 
 /** Figures of each step, with what to make of them. */
 const HEALTH = [
-  ["mismatch_kl", "Mismatch KL", "How far the trained policy is from the policy that sampled. It should stay near 0."],
+  ["mismatch_kl", "Mismatch KL", "How far the trained policy is from the policy that sampled. It grows with the staleness."],
+  ["update_kl", "Update KL", "How far one step moves the policy. It grows with the square of the learning rate."],
   ["entropy", "Entropy", "Falls as the model becomes more confident; at 0 it no longer explores."],
   ["grad_norm", "Gradient norm", "Spikes indicate steps with large updates."],
-  ["clip_fraction", "Clipped tokens", "If this share grows, lower the learning rate."],
+  ["clip_fraction", "Clipped tokens", "Clipping removes their gradient. Above a fifth, it slows learning."],
   ["staleness_mean", "Staleness", "Versions between sampling and training."],
   ["loss", "Loss", "Not very informative by itself in reinforcement learning."],
 ];
