@@ -239,6 +239,13 @@ pub struct AlgorithmSpec {
 }
 
 impl AlgorithmSpec {
+    /// The algorithm of a job with adapters that names none: GRPO's advantages with DPPO's mask. Clipping would remove a
+    /// token's gradient once all stale steps together have moved its probability by a fifth.
+    #[must_use]
+    pub fn for_adapters() -> Self {
+        Self { objective: Objective::Ratio, correction: Correction::DppoMask { threshold: 0.1 }, ..Self::default() }
+    }
+
     /// The objective's formula, if it has one.
     #[must_use]
     pub fn loss_formula(&self) -> Option<&LossFormula> {

@@ -34,7 +34,7 @@ use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
 
 pub use episode::EpisodeTable;
-pub use learning_rate::{learning_rate, supervised_learning_rate};
+pub use learning_rate::default_learning_rate;
 pub use reading::{ReadJob, read_job};
 pub use resuming::{changes_of, resumed_spec};
 pub use transcripts::TranscriptsChoice;
@@ -87,9 +87,8 @@ pub struct JobFile {
     pub timelines: HistoryRule,
     #[serde(default)]
     pub trainer: TrainerTable,
-    /// Advantages and loss.
-    #[serde(default)]
-    pub algorithm: AlgorithmChoice,
+    /// Advantages and loss; `None`: the default for this kind of job.
+    pub algorithm: Option<AlgorithmChoice>,
     /// At least one set, or `"callers"`. A job without them trains on `transcripts` alone.
     pub tasks: Option<TasksChoice>,
     /// Conversations for supervised training, which runs before that on `tasks`.
@@ -248,13 +247,14 @@ impl Default for SamplingTable {
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields, default)]
 pub struct TrainerTable {
-    /// `None`: [`learning_rate()`] chooses it by the model's size.
+    /// `None`: [`default_learning_rate`] chooses it.
     learning_rate: Option<f64>,
     weight_decay: f64,
     betas: [f64; 2],
     max_grad_norm: f64,
     minibatches: u32,
-    schedule: Schedule,
+    /// `None`: the default for this kind of job.
+    schedule: Option<Schedule>,
     mismatch_kl_alarm: f64,
     update_kl_target: Option<f64>,
     gradient_checkpointing: bool,
@@ -301,7 +301,7 @@ impl Default for TrainerTable {
             betas: [t.betas.0, t.betas.1],
             max_grad_norm: t.max_grad_norm,
             minibatches: t.minibatches,
-            schedule: t.schedule,
+            schedule: None,
             mismatch_kl_alarm: t.mismatch_kl_alarm,
             update_kl_target: t.update_kl_target,
             gradient_checkpointing: t.gradient_checkpointing,
@@ -607,7 +607,7 @@ impl JobFile {
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),
             trainer: TrainerTable::default(),
-            algorithm: AlgorithmChoice::default(),
+            algorithm: None,
             tasks: Some(TasksChoice::Sets(vec![set])),
             transcripts: None,
             teacher: None,

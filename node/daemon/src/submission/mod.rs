@@ -25,7 +25,7 @@ use job_models::JobModel;
 use resume::Remarks;
 use starling_api::types::jobs::{JobChecked, JobStopped, Submission, SubmitReport, WarmStartReport};
 use starling_core::NodeCore;
-use starling_job::job_file::{learning_rate, supervised_learning_rate};
+use starling_job::job_file::default_learning_rate;
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::formula::LossFormula;
 use starling_protocol::job::JobSpec;
@@ -194,8 +194,7 @@ async fn prepare(
     }
     let Some(architecture) = config.map(|config| Architecture::of(&model, &config)).transpose()? else { return Ok(()) };
     if chooses_learning_rate {
-        let choose = if spec.supervised { supervised_learning_rate } else { learning_rate };
-        spec.trainer.learning_rate = choose(architecture.parameters(), spec.trainer.lora.is_some());
+        spec.trainer.learning_rate = default_learning_rate(spec, architecture.parameters());
     }
     // Former releases know these layers by their names only.
     if let (Some(lora), true, Architecture::Builtin(_)) = (&mut spec.trainer.lora, is_all_linear, &architecture) {

@@ -1,5 +1,7 @@
 //! The learning rate of a job whose file names none.
 
+use starling_protocol::job::{JobSpec, ScheduleShape};
+
 /// Parameters of the embedded model, and the rate at which it learns new tasks within tens of steps: measured.
 const EMBEDDED: (f64, f64) = (886_912.0, 2e-4);
 /// Exponent by which the rate falls with the model's size.
@@ -11,6 +13,33 @@ const ADAPTERS: f64 = 10.0;
 /// Highest rate for adapters: above it the embedded model learns its training tasks as well, and held-out ones less.
 const ADAPTERS_MOST: f64 = 1e-3;
 
+/// The LoRA alpha for which the rate of adapters is right at every rank.
+const ALPHA: f64 = 32.0;
+/// The episodes of a step above which the rate rises, and the most by which it does.
+const EPISODES: f64 = 128.0;
+const BATCH_FACTOR_MAX: f64 = 2.0;
+
+/// The peak learning rate of `job` for a model with this number of parameters.
+#[must_use]
+pub fn default_learning_rate(job: &JobSpec, parameters: u64) -> f64 {
+    let Some(lora) = job.trainer.lora.as_ref().filter(|_| !job.supervised && job.teacher.is_none()) else {
+        let choose = if job.supervised { supervised_learning_rate } else { learning_rate };
+        return choose(parameters, job.trainer.lora.is_some());
+    };
+    // AdamW moves each number by about the rate, so an update of `(alpha / rank) · B · A` grows with alpha alone.
+    let of_alpha = (ALPHA / lora.alpha).clamp(1.0, ALPHA);
+    // A larger batch has less noise. Without a decay, the higher rate lost a part of its gain again.
+    let of_batch = match job.trainer.schedule.shape {
+        ScheduleShape::Constant => 1.0,
+        _ => (job.episodes_per_step() as f64 / EPISODES).sqrt().clamp(1.0, BATCH_FACTOR_MAX),
+    };
+    in_two_digits(learning_rate(parameters, true) * of_alpha * of_batch)
+}
+
+fn in_two_digits(rate: f64) -> f64 {
+    format!("{rate:.1e}").parse().unwrap_or(rate)
+}
+
 /// AdamW's learning rate for a model with this number of parameters, in two digits.
 ///
 /// No single rate fits all models: at 1e-6, right for 7 B, the embedded model learns nothing at all, and at the
@@ -18,21 +47,16 @@ const ADAPTERS_MOST: f64 = 1e-3;
 /// measured here for the embedded model and for 135 M (1e-5), and through what trainers ship for the others: 3e-6 for
 /// 0.6 B in prime-rl's examples, 1e-6 for 7 B in verl's and as the default of TRL's `GRPOConfig`. For adapters verl's
 /// and TRL's documentation advise ten times as much.
-#[must_use]
-pub fn learning_rate(parameters: u64, adapters: bool) -> f64 {
+fn learning_rate(parameters: u64, adapters: bool) -> f64 {
     let (size, rate) = EMBEDDED;
     let whole = (rate * (size / (parameters.max(1) as f64)).powf(EXPONENT)).clamp(LEAST, rate);
-    let rate = if adapters { (ADAPTERS * whole).min(ADAPTERS_MOST) } else { whole };
-    // Two digits, as a person would type.
-    format!("{rate:.1e}").parse().unwrap_or(rate)
+    in_two_digits(if adapters { (ADAPTERS * whole).min(ADAPTERS_MOST) } else { whole })
 }
 
 /// AdamW's learning rate for transcripts. They give every token a target, and trainers ship about ten times the rate of
 /// reinforcement learning for them: 1e-5 to 2e-5 for 7 B parameters, and 1e-4 for adapters.
-#[must_use]
-pub fn supervised_learning_rate(parameters: u64, adapters: bool) -> f64 {
-    let rate = (10.0 * learning_rate(parameters, adapters)).min(ADAPTERS_MOST);
-    format!("{rate:.1e}").parse().unwrap_or(rate)
+fn supervised_learning_rate(parameters: u64, adapters: bool) -> f64 {
+    in_two_digits((10.0 * learning_rate(parameters, adapters)).min(ADAPTERS_MOST))
 }
 
 #[cfg(test)]

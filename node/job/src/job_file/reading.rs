@@ -10,7 +10,8 @@ use crate::task_source::TaskSource;
 use crate::task_source::dataset::{HELDOUT, TRAIN};
 use anyhow::{Context, bail, ensure};
 use starling_api::types::jobs::{ModelOrigin, Submission, WarmStart};
-use starling_protocol::job::{JobSpec, Sampling, SetSettings, TaskSetSpec, TrainerSpec};
+use starling_protocol::algorithm::AlgorithmSpec;
+use starling_protocol::job::{JobSpec, Sampling, Schedule, ScheduleShape, SetSettings, TaskSetSpec, TrainerSpec};
 use starling_protocol::judge::Judging;
 use starling_protocol::roster::Strangers;
 use starling_protocol::teacher::TeacherSpec;
@@ -144,7 +145,7 @@ impl JobFile {
                     "transcripts.steps: expected none in a job without `tasks`, whose `steps` count"
                 );
                 ensure!(
-                    self.algorithm == AlgorithmChoice::default(),
+                    self.algorithm.as_ref().is_none_or(|named| *named == AlgorithmChoice::default()),
                     "algorithm: expected none in a job without `tasks`"
                 );
                 spec = JobSpec { datasets, ..t.supervised(spec, set) };
@@ -182,13 +183,33 @@ impl JobFile {
     /// are idle, which it cannot do with callers' tasks.
     fn pool_staleness_max(&self) -> Option<u32> {
         let has_own_tasks = matches!(self.tasks, Some(TasksChoice::Sets(_)));
-        let is_corrected = !self.algorithm.spec(self.sampling.max_tokens).ignores_sampler();
+        let is_corrected = !self.algorithm().ignores_sampler();
         (self.staleness_max.is_none() && has_own_tasks && is_corrected && self.trainer.lora.is_some()).then_some(4)
     }
 
     /// Only the node knows whether a job without volunteers has a pool.
     fn default_staleness(&self) -> u32 {
         self.pool_staleness_max().filter(|_| matches!(self.strangers, StrangersChoice::Checked)).unwrap_or(1)
+    }
+
+    /// Whether adapters learn from rewards alone. Only such jobs were measured with the mask and the decay as defaults.
+    fn trains_adapters_by_rewards(&self) -> bool {
+        self.trainer.lora.is_some() && self.teacher.is_none() && self.tasks.is_some()
+    }
+
+    fn algorithm(&self) -> AlgorithmSpec {
+        match &self.algorithm {
+            Some(named) => named.spec(self.sampling.max_tokens),
+            None if self.trains_adapters_by_rewards() => AlgorithmSpec::for_adapters(),
+            None => AlgorithmSpec::default(),
+        }
+    }
+
+    /// A rate that the user has tuned stays constant.
+    fn schedule(&self) -> Schedule {
+        let decays = self.trains_adapters_by_rewards() && self.trainer.learning_rate.is_none();
+        let shape = if decays { ScheduleShape::Linear } else { ScheduleShape::Constant };
+        self.trainer.schedule.unwrap_or(Schedule { shape, ..Schedule::default() })
     }
 
     pub(super) fn without_tasks(&self) -> anyhow::Result<JobSpec> {
@@ -203,7 +224,7 @@ impl JobFile {
             steps: self.steps,
             groups_per_step: self.groups_per_step,
             group_size: self.group_size,
-            collection: self.collection.unwrap_or(self.algorithm.0.preset.collection()),
+            collection: self.collection.unwrap_or(self.algorithm().preset.collection()),
             staleness_max: self.staleness_max.unwrap_or_else(|| self.default_staleness()),
             straggler_timeout_s: self.straggler_timeout_s,
             draw_by_difficulty: self.draw_by_difficulty,
@@ -221,9 +242,9 @@ impl JobFile {
                 betas: (t.betas[0], t.betas[1]),
                 max_grad_norm: t.max_grad_norm,
                 minibatches: t.minibatches,
-                schedule: t.schedule,
+                schedule: self.schedule(),
                 mismatch_kl_alarm: t.mismatch_kl_alarm,
-                algorithm: self.algorithm.spec(max_tokens),
+                algorithm: self.algorithm(),
                 lora: t.lora.as_ref().map(LoraTable::spec),
                 gradient_checkpointing: t.gradient_checkpointing,
                 dtype: t.dtype,
