@@ -20,7 +20,7 @@ HEAD = """# Python package
 SETTINGS_HEAD = """## Settings
 
 These types are in `starling.settings`.
-[The job file](job-file.md) has the defaults and limits of their keys, and [Algorithms](../training/algorithms.md#parts) has the formulas.
+[The job file](job-file.md) and [Algorithms](../training/algorithms.md#parts) explain their keys, with the defaults and limits.
 """
 SECTIONS = {
     "Training": "train preview attach resume install_engines copy_model drop_model where TaskSet Job Step Evaluation Preview",
@@ -82,6 +82,12 @@ def attributes(definition: ast.ClassDef, definitions: dict[str, ast.ClassDef | a
     return rows
 
 
+def inherited(definition: ast.ClassDef, definitions: dict[str, ast.ClassDef | ast.FunctionDef]) -> list[str]:
+    """The sentence that names the public base classes, if there are any."""
+    bases = [f"`{code(base)}`" for base in definition.bases if code(base) in definitions and not code(base).startswith("_")]
+    return [f"It extends {' and '.join(bases)}.\n"] if bases else []
+
+
 def entry(name: str, definitions: dict[str, ast.ClassDef | ast.FunctionDef]) -> list[str]:
     definition = definitions[name]
     if isinstance(definition, ast.FunctionDef):
@@ -90,9 +96,7 @@ def entry(name: str, definitions: dict[str, ast.ClassDef | ast.FunctionDef]) -> 
     blocks = [f"### {name}\n"]
     if "__init__" in methods and name not in NOT_CONSTRUCTED:
         blocks.append(signature(f"starling.{name}", methods["__init__"]))
-    blocks += described(definition)
-    if inherited := [f"`{code(base)}`" for base in definition.bases if code(base) in definitions and not code(base).startswith("_")]:
-        blocks.append(f"It extends {' and '.join(inherited)}.\n")
+    blocks += described(definition) + inherited(definition, definitions)
     if rows := attributes(definition, definitions):
         columns = 3 if any(meaning for _, _, meaning in rows) else 2
         blocks.append(table(["name", "type", "meaning"][:columns], [row[:columns] for row in rows]))
@@ -100,6 +104,12 @@ def entry(name: str, definitions: dict[str, ast.ClassDef | ast.FunctionDef]) -> 
         if not method.name.startswith("_") or method.name == "__iter__":
             blocks += [signature(f"{name}.{method.name}", method), *described(method)]
     return blocks
+
+
+def settings_entry(definition: ast.ClassDef, definitions: dict[str, ast.ClassDef | ast.FunctionDef]) -> list[str]:
+    """The keys with their types only, because job-file.md has their meanings."""
+    keys = [f"{name}: {annotation}\n".replace("`", "") for name, annotation, _ in attributes(definition, definitions)]
+    return [f"### {definition.name}\n", *described(definition), *inherited(definition, definitions), f"```python\n{''.join(keys)}```\n"]
 
 
 def page() -> str:
@@ -117,9 +127,9 @@ def page() -> str:
     settings = modules["settings.py"].body
     aliases = [code(it) for it in settings if isinstance(it, ast.Assign) and not code(it).startswith("_")]
     blocks += [SETTINGS_HEAD, "```python\n" + "\n".join(aliases) + "\n```\n"]
-    tables = [it.name for it in settings if isinstance(it, ast.ClassDef) and not it.name.startswith("_")]
-    for name in sorted(tables, key=lambda name: name != "JobSettings"):
-        blocks += entry(name, definitions)
+    tables = [it for it in settings if isinstance(it, ast.ClassDef) and not it.name.startswith("_")]
+    for definition in sorted(tables, key=lambda it: it.name != "JobSettings"):
+        blocks += settings_entry(definition, definitions)
     return "\n".join(blocks)
 
 
