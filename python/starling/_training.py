@@ -300,11 +300,14 @@ def resume(
     """
     of_loop = _loop_arguments(keys)
     # A mistake in these arguments must not stop the running job.
-    Loop(**of_loop)
+    loop = Loop(**of_loop)
     changes = with_formulas({key: value for key, value in keys.items() if key not in ARGUMENTS and value is not None})
     options = [f"--set={key}={as_json(value, key)}" for key, value in changes.items()]
     options += [f"--{name}={value}" for name, value in {"steps": steps, "fork": fork, "from": version}.items() if value is not None]
     earlier = attach(job, data=data, node_options=node_options)
+    if (script := earlier._entry().get("script")) and loop.table()["functions"]:
+        # The new job remembers what this call changes.
+        options.append(f"--set=script={as_json(loop.resuming(script, set(of_loop)).table(), 'script')}")
     report = earlier._node.command("job", "resume", earlier.id, *options)
     for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
         notify(remark)

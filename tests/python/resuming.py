@@ -149,6 +149,16 @@ class OneServer(Case):
         self.assertLess(distance(values(whole.export(self.out / "whole")), after), change / 100)
         self.assertAlmostEqual(distance(values(faster.export(self.out / "faster")), before) / change, 10, delta=0.1)
 
+    def test_a_resumed_job_remembers_the_arguments_that_were_changed(self):
+        def reward(completions, **_):
+            return [0] * len(completions)
+
+        first = self.train(tasks=ROWS, reward=reward, min_p=0.1, generation_kwargs={"stop": ["x"]}).wait()
+        second = starling.resume(first, steps=1, reward=reward, min_p=0.2).wait()
+        third = starling.resume(second, steps=1, reward=reward)
+        self.assertEqual(third._entry()["script"]["generation_kwargs"], {"min_p": 0.2, "stop": ["x"]})
+        third.wait()
+
     def test_a_job_without_its_teacher_is_refused_before_a_fork_is_made(self):
         def models():
             return [entry["model"] for entry in command("model", "list")["models"]]

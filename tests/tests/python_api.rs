@@ -47,6 +47,11 @@ async fn jobs_are_resumed_and_forked_with_their_state() -> anyhow::Result<()> {
 }
 
 #[tokio::test]
+async fn updates_are_measured_and_steer_the_learning_rate() -> anyhow::Result<()> {
+    unittest("steering.py", &[]).await
+}
+
+#[tokio::test]
 async fn environments_train_and_every_episode_has_its_end() -> anyhow::Result<()> {
     unittest("episodes.py", &[]).await
 }

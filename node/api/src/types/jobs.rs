@@ -514,7 +514,7 @@ impl SubmitReport {
             }
         };
         let rate = self.learning_rate.map(|rate| {
-            format!("\nlearning rate {rate:e}, by the model's size: `trainer.learning_rate` is left to the node")
+            format!("\nlearning rate {rate:e}, by the model's size and the job's settings: `trainer.learning_rate` is left to the node")
         });
         let remarks = self.remarks();
         let hub = source.hub.as_ref().filter(|_| self.created);

@@ -26,9 +26,10 @@ use resume::Remarks;
 use starling_api::types::jobs::{JobChecked, JobStopped, Submission, SubmitReport, WarmStartReport};
 use starling_core::NodeCore;
 use starling_job::job_file::default_learning_rate;
+use starling_protocol::algorithm::AlgorithmSpec;
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::formula::LossFormula;
-use starling_protocol::job::JobSpec;
+use starling_protocol::job::{JobSpec, ScheduleShape};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
@@ -115,6 +116,7 @@ async fn submit_prepared(
         prepare(core, &mut stage.spec, stage.chooses_learning_rate, &mut warnings).await?;
     }
     prepare(core, &mut s.spec, s.chooses_learning_rate, &mut warnings).await?;
+    notes.extend(notes_on_defaults(&s));
     if let Some(staleness_max) = s.pool_staleness_max.filter(|it| *it > s.spec.staleness_max)
         && has_upgraded_pool(core, &model)
     {
@@ -152,6 +154,17 @@ async fn submit_prepared(
     };
     warnings.extend(capacity_warning.clone());
     Ok(SubmitReport { job, model, created, learning_rate, warnings, capacity_warning, notes, warm_start, resumes })
+}
+
+/// Says which of the defaults for adapters a new job has got.
+fn notes_on_defaults(submission: &Submission) -> impl Iterator<Item = String> {
+    let JobSpec { trainer, resumes, steps, .. } = &submission.spec;
+    let rate = (submission.chooses_learning_rate && trainer.schedule.shape == ScheduleShape::Linear).then(|| {
+        format!("the learning rate defaults to {:e} in the first step, and decays linearly", trainer.learning_rate)
+    });
+    let algorithm = (resumes.is_none() && *steps > 0 && trainer.algorithm == AlgorithmSpec::for_adapters())
+        .then(|| "the job uses GRPO's advantages with DPPO's mask; `algorithm = \"grpo\"` clips instead".to_owned());
+    rate.into_iter().chain(algorithm)
 }
 
 /// Whether the model has several invited servers, and neither they nor its voters run a release with the former scheduler.

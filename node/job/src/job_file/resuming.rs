@@ -71,7 +71,12 @@ pub fn changes_of(assignments: &[String]) -> anyhow::Result<Keys> {
 ///
 /// # Errors
 /// Names the key that is unknown, or that cannot change.
-pub fn resumed_spec(stored: &JobSpec, changes: &Keys, frame: JobSpec) -> anyhow::Result<JobSpec> {
+pub fn resumed_spec(stored: &JobSpec, changes: &Keys, mut frame: JobSpec) -> anyhow::Result<JobSpec> {
+    let mut changes = changes.clone();
+    // `starling.resume` gives all of a script's settings, which no other key depends on.
+    if let Some(script) = changes.shift_remove("script") {
+        frame.script = Some(serde_json::from_value(script).context("script")?);
+    }
     ensure!(!changes.contains_key("steps"), "steps: expected it as `--steps`, got it in `--set`");
     if let Some(key) = changes.keys().find(|key| OF_FILE.contains(&key.as_str())) {
         bail!(

@@ -185,6 +185,40 @@ fn the_node_chooses_the_learning_rate_that_nobody_typed() {
 }
 
 #[test]
+fn only_what_a_job_with_adapters_leaves_open_gets_the_defaults_for_stale_batches() {
+    use starling_protocol::job::ScheduleShape::{Constant, Cosine, Linear};
+    let chosen = |rest: &str| {
+        let text = format!("name='a'\nsteps=9\nmodel={{name='m'}}\ntasks='callers'\n{rest}");
+        let spec = block_on(JobFile::parse(&text).unwrap().into_submission(Path::new("."))).unwrap().spec;
+        let is_masked = spec.trainer.algorithm == AlgorithmSpec::for_adapters();
+        assert!(is_masked || spec.trainer.algorithm == AlgorithmSpec::default());
+        (default_learning_rate(&spec, 886_912), spec.trainer.schedule.shape, is_masked)
+    };
+    for (rest, expected) in [
+        ("", (2e-4, Constant, false)),
+        ("trainer.lora.rank=32", (1e-3, Linear, true)),
+        ("trainer.lora.rank=128", (1e-3, Linear, true)),
+        ("trainer.lora.rank=4", (8e-3, Linear, true)),
+        ("trainer.lora={rank=4,alpha=16}\nalgorithm='grpo'", (2e-3, Linear, false)),
+        ("trainer.lora.rank=32\ngroups_per_step=256", (2e-3, Linear, true)),
+        ("trainer={lora.rank=32,schedule.shape='cosine'}\ngroups_per_step=36", (1.5e-3, Cosine, true)),
+        ("trainer={lora.rank=32,schedule.shape='constant'}\ngroups_per_step=256", (1e-3, Constant, true)),
+    ] {
+        assert_eq!(chosen(rest), expected, "{rest}");
+    }
+    let (_, shape, is_masked) = chosen("trainer={lora.rank=4,learning_rate=3e-4}\nalgorithm={}");
+    assert_eq!((shape, is_masked), (Constant, false), "a named rate and algorithm mean what they meant in 0.5.0");
+}
+
+#[test]
+fn a_target_for_the_size_of_updates_must_be_positive_and_finite() {
+    for target in ["0.0", "-0.005", "inf", "nan"] {
+        let error = job(&format!("[trainer]\nupdate_kl_target = {target}")).unwrap_err().to_string();
+        assert!(error.contains("trainer.update_kl_target") && error.contains("a finite number above 0"), "{error}");
+    }
+}
+
+#[test]
 fn a_job_says_where_its_model_has_to_come_from() {
     let submission = |model: &str| {
         let text = format!("name='a'\nsteps=1\nmodel={{name='m'{model}}}\ntasks='callers'");
