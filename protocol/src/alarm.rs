@@ -13,8 +13,8 @@ use std::collections::VecDeque;
 
 /// Steps in each of the two medians that are compared.
 const WINDOW: usize = 5;
-/// A rise counts only above this share of the limit: noise around 0 doubles all the time.
-const FLOOR: f64 = 0.1;
+/// A rise counts only above this share of the limit: the mismatch also doubles when a model begins to learn.
+const FLOOR: f64 = 0.5;
 
 /// What is wrong with a step's mismatch KL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -22,7 +22,7 @@ const FLOOR: f64 = 0.1;
 pub enum MismatchAlarm {
     /// The mismatch KL of two steps in a row is above the job's limit.
     AboveLimit,
-    /// Its median over the last five steps is above twice that of the five before, and above a tenth of the limit.
+    /// Its median over the last five steps is above twice that of the five before, and above half of the limit.
     Rising,
 }
 
@@ -77,11 +77,22 @@ mod tests {
         assert_eq!(watch.observe(0.06, 0.0), Some(MismatchAlarm::AboveLimit));
         assert_eq!(watch.observe(f64::NAN, 1.0), Some(MismatchAlarm::AboveLimit));
         let mut watch = MismatchWatch::new(0.05);
-        let rise: Vec<_> = (0..14).map(|i| watch.observe(0.001 * 1.3f64.powi(i), 1.0)).collect();
+        let rise: Vec<_> = (0..14).map(|i| watch.observe(0.0015 * 1.3f64.powi(i), 1.0)).collect();
         assert_eq!(rise[..9], [None; 9], "two windows are not full yet");
-        assert_eq!(rise[13], Some(MismatchAlarm::Rising), "3.7 times as high as five steps before, at 0.03");
+        assert_eq!(rise[13], Some(MismatchAlarm::Rising), "3.7 times as high as five steps before, at 0.045");
         let mut watch = MismatchWatch::new(0.05);
         assert!((0..40).all(|i| watch.observe(if i % 20 < 10 { 1e-6 } else { 1e-3 }, 1.0).is_none()));
+    }
+
+    #[test]
+    fn a_run_that_learns_fast_from_stale_batches_raises_no_alarm() {
+        // SmolLM2 went from a reward of 0.09 to 0.82 in these steps.
+        let mismatch = [0.0, 0.0011, 0.0084, 0.0327, 0.0606, 0.0924, 0.1253, 0.2081, 0.2727, 0.2063];
+        let alarms = |staleness_max: u8| {
+            let mut watch = MismatchWatch::new(0.05);
+            (0..).zip(mismatch).filter_map(|(step, kl)| watch.observe(kl, staleness_max.min(step).into())).count()
+        };
+        assert_eq!([4, 0].map(alarms), [0, 5], "on fresh batches, sampler and trainer would disagree");
     }
 
     #[test]

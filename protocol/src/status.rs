@@ -180,7 +180,7 @@ pub struct JobSettings {
     /// Null if the job does not set it.
     #[serde(default)]
     pub straggler_timeout_s: Option<u32>,
-    /// How a Python script runs its episodes; null once the job is over.
+    /// How a Python script runs its episodes; null once the job is over, except for the last job that trained its model.
     #[serde(default)]
     pub script: Option<Box<crate::script::ScriptSettings>>,
     /// The job that it resumes.

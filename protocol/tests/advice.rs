@@ -38,5 +38,5 @@ fn small_updates_are_named_only_if_the_reward_stays_flat() {
 
     let mut decaying = spec();
     decaying.trainer.schedule.shape = ScheduleShape::Linear;
-    assert_eq!(advice(&decaying, |done| step(done, 0.0, 6e-4 * (1.0 - done as f64 / 40.0).powi(2))), []);
+    assert_eq!(advice(&decaying, |done| step(done, 0.0, 2.4e-4 * (1.0 - done as f64 / 40.0).powi(2))), []);
 }

@@ -4,8 +4,9 @@ import unittest
 
 from guest import Node, until
 from journey import ROWS, Case, starling
+from starling._study_settings import of_trial
 
-LORA = {"lora": {"rank": 4}}
+LORA = {"lora": {"rank": 4, "alpha": 32}}
 
 
 def metric(steps, name):
@@ -24,11 +25,21 @@ class Steering(Case):
         return self.train(tasks=ROWS, trainer=trainer, **{"reward": varied, **sizes, **keys})
 
     def test_a_job_reports_its_defaults_and_the_size_of_its_first_update(self):
-        steps = list(self.train(tasks=ROWS, reward=varied, trainer=LORA, steps=2, group_size=8, sampling={"temperature": 2}))
-        self.assert_told(r"learning rate defaults to 8e-3.* decays linearly")
+        sizes = {"steps": 2, "group_size": 8, "sampling": {"max_tokens": 4, "temperature": 2}}
+        steps = list(self.train(tasks=ROWS, reward=varied, trainer={"lora": {"rank": 4}}, **sizes))
+        self.assert_told(r"learning rate defaults to 1e-3 and decays linearly; LoRA's alpha is 32")
         self.assert_told(r"DPPO")
-        self.assertEqual(metric(steps, "learning_rate"), [8e-3, 4e-3])
+        self.assertEqual(metric(steps, "learning_rate"), [1e-3, 5e-4])
         self.assertGreater(metric(steps, "update_kl")[0], 0)
+
+    def test_a_trial_of_a_study_changes_only_what_it_names(self):
+        base = {"trainer": {"lora": {"rank": 4}}}
+        tuned = of_trial(base, {"trainer.learning_rate": 1e-3, "algorithm.entropy_bonus": 0})
+        keys = {"tasks": ROWS, "reward": varied, "steps": 3, "staleness_max": 0, "group_size": 8, "sampling": {"max_tokens": 4}}
+        jobs = [self.train(model={"name": name, "from": "embedded"}, **keys, **it) for name, it in {"base": base, "trial": tuned}.items()]
+        courses = [[metric(steps, name) for name in ("learning_rate", "masked_fraction", "loss")] for steps in map(list, jobs)]
+        for first, second in zip(*courses):
+            self.assertEqual([round(value, 5) for value in first], [round(value, 5) for value in second])
 
     def test_rates_that_start_far_apart_meet_at_the_target(self):
         for rate in (1e-4, 3e-3):

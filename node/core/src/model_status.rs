@@ -2,6 +2,7 @@
 
 use crate::NodeCore;
 use crate::models::LeaderError;
+use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::roster::Level;
 use starling_protocol::status::{Blocker, JobStatus, ModelStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
@@ -77,7 +78,7 @@ impl NodeCore {
             agents: leader.as_ref().map(|l| l.deployments()).unwrap_or_default(),
             activity,
             ledger: leader.as_ref().and_then(|l| l.ledger_status()),
-            jobs: state.jobs.iter().map(JobStatus::from).collect(),
+            jobs: jobs_of(&state),
             servers: state.servers.clone(),
             layout: state.layout,
             pins: state.pins.clone(),
@@ -156,4 +157,17 @@ impl NodeCore {
             Err(_elapsed) => Err(StatusError::Timeout(model.clone())),
         }
     }
+}
+
+/// Of the jobs that are over, only the one that a script would resume keeps its `script`, which may be long.
+fn jobs_of(state: &ModelState) -> Vec<JobStatus> {
+    let resumable = state.last_trained_job().map(|job| job.job);
+    let status = |job: &JobState| {
+        let mut status = JobStatus::from(job);
+        if let Some(settings) = status.settings.as_mut().filter(|_| resumable == Some(job.job)) {
+            settings.script.clone_from(&job.spec.script);
+        }
+        status
+    };
+    state.jobs.iter().map(status).collect()
 }

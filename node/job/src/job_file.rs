@@ -282,11 +282,11 @@ fn targets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Lora
 }
 
 impl LoraTable {
-    /// The spec with its defaults: a scale of 1, and Llama's seven linear layers.
-    fn spec(&self) -> LoraSpec {
+    /// The spec with its defaults: a scale of 1 unless that needs less than `alpha_min`, and Llama's seven linear layers.
+    fn spec(&self, alpha_min: u32) -> LoraSpec {
         LoraSpec {
             rank: self.rank,
-            alpha: self.alpha.unwrap_or(f64::from(self.rank)),
+            alpha: self.alpha.unwrap_or(f64::from(self.rank.max(alpha_min))),
             targets: self.targets.clone().unwrap_or_else(|| LoraTarget::ALL.to_vec()),
         }
     }

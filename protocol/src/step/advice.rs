@@ -12,8 +12,8 @@ const CLIPPED_MAX: f64 = 0.2;
 const CLIPPING_STEPS: usize = 5;
 /// The size of the updates is judged once, after so many steps of a run. Later, small updates may mean that it has converged.
 const FIRST_STEPS: usize = 20;
-/// Small models that learn well have updates of 0.002 to 0.05 nats a token.
-const UPDATE_KL_MIN: f64 = 5e-4;
+/// Small models that learn well have updates of 0.001 to 0.02 nats a token.
+const UPDATE_KL_MIN: f64 = 2e-4;
 
 /// A cause of slow learning that a setting removes.
 #[derive(Clone, Copy, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]

@@ -164,7 +164,8 @@ pub struct Job {
     /// The number of groups in a step, or of transcripts.
     #[serde(default)]
     pub groups_per_step: Option<u32>,
-    /// How the Python script that submitted the job runs its episodes; null once the job is over.
+    /// How the Python script that submitted the job runs its episodes; null once the job is over, except for the
+    /// last job that trained its model.
     #[serde(default)]
     pub script: Option<Box<ScriptSettings>>,
     /// Set if the job has no step yet, and no present server has the memory to train it. It is left out with `progress_of`.

@@ -158,9 +158,17 @@ async fn submit_prepared(
 
 /// Says which of the defaults for adapters a new job has got.
 fn notes_on_defaults(submission: &Submission) -> impl Iterator<Item = String> {
-    let JobSpec { trainer, resumes, steps, .. } = &submission.spec;
-    let rate = (submission.chooses_learning_rate && trainer.schedule.shape == ScheduleShape::Linear).then(|| {
-        format!("the learning rate defaults to {:e} in the first step, and decays linearly", trainer.learning_rate)
+    let JobSpec { trainer, resumes, steps, supervised, .. } = &submission.spec;
+    let rate = trainer.lora.as_ref().filter(|_| submission.chooses_learning_rate && !supervised).map(|lora| {
+        let course = match trainer.schedule.shape {
+            ScheduleShape::Constant => "stays constant",
+            ScheduleShape::Linear => "decays linearly",
+            ScheduleShape::Cosine => "decays along a cosine",
+        };
+        format!(
+            "the learning rate defaults to {:e} and {course}; LoRA's alpha is {}",
+            trainer.learning_rate, lora.alpha
+        )
     });
     let algorithm = (resumes.is_none() && *steps > 0 && trainer.algorithm == AlgorithmSpec::for_adapters())
         .then(|| "the job uses GRPO's advantages with DPPO's mask; `algorithm = \"grpo\"` clips instead".to_owned());

@@ -13,8 +13,6 @@ const ADAPTERS: f64 = 10.0;
 /// Highest rate for adapters: above it the embedded model learns its training tasks as well, and held-out ones less.
 const ADAPTERS_MOST: f64 = 1e-3;
 
-/// The LoRA alpha for which the rate of adapters is right at every rank.
-const ALPHA: f64 = 32.0;
 /// The episodes of a step above which the rate rises, and the most by which it does.
 const EPISODES: f64 = 128.0;
 const BATCH_FACTOR_MAX: f64 = 2.0;
@@ -22,18 +20,15 @@ const BATCH_FACTOR_MAX: f64 = 2.0;
 /// The peak learning rate of `job` for a model with this number of parameters.
 #[must_use]
 pub fn default_learning_rate(job: &JobSpec, parameters: u64) -> f64 {
-    let Some(lora) = job.trainer.lora.as_ref().filter(|_| !job.supervised && job.teacher.is_none()) else {
-        let choose = if job.supervised { supervised_learning_rate } else { learning_rate };
-        return choose(parameters, job.trainer.lora.is_some());
-    };
-    // AdamW moves each number by about the rate, so an update of `(alpha / rank) · B · A` grows with alpha alone.
-    let of_alpha = (ALPHA / lora.alpha).clamp(1.0, ALPHA);
-    // A larger batch has less noise. Without a decay, the higher rate lost a part of its gain again.
-    let of_batch = match job.trainer.schedule.shape {
-        ScheduleShape::Constant => 1.0,
-        _ => (job.episodes_per_step() as f64 / EPISODES).sqrt().clamp(1.0, BATCH_FACTOR_MAX),
-    };
-    in_two_digits(learning_rate(parameters, true) * of_alpha * of_batch)
+    let has_adapters = job.trainer.lora.is_some();
+    if job.supervised {
+        return supervised_learning_rate(parameters, has_adapters);
+    }
+    // A larger batch has less noise. Without a decay, the higher rate loses a part of its gain again.
+    let follows_batch = has_adapters && job.teacher.is_none() && job.trainer.schedule.shape != ScheduleShape::Constant;
+    let factor_max = if follows_batch { BATCH_FACTOR_MAX } else { 1.0 };
+    let factor = (job.episodes_per_step() as f64 / EPISODES).sqrt().clamp(1.0, factor_max);
+    in_two_digits(factor * learning_rate(parameters, has_adapters))
 }
 
 fn in_two_digits(rate: f64) -> f64 {

@@ -1,7 +1,7 @@
 //! From the keys of a job file to a submission, with the task sets that they name.
 
 use super::transcripts::{self, TranscriptsChoice};
-use super::{AlgorithmChoice, JobFile, LoraTable, SamplingTable, StrangersChoice, TasksChoice};
+use super::{AlgorithmChoice, JobFile, SamplingTable, StrangersChoice, TasksChoice};
 use crate::error::SourceError;
 use crate::model_source::HubParts;
 use crate::task_counts::TaskCount;
@@ -17,6 +17,10 @@ use starling_protocol::roster::Strangers;
 use starling_protocol::teacher::TeacherSpec;
 use std::collections::BTreeSet;
 use std::path::Path;
+
+/// With one alpha, updates have the same size at all low ranks. Raising the rate instead also speeds up the matrix `A`, and
+/// learns more slowly.
+const ALPHA: u32 = 32;
 
 /// A job whose tasks were read.
 #[derive(Debug)]
@@ -136,7 +140,8 @@ impl JobFile {
                 .await?;
             let (count, datasets) = reader.counts.last().map(|it| (it.train, it.datasets.clone())).unwrap_or_default();
             if self.tasks.is_some() {
-                let spec = JobSpec { datasets, ..t.warm_start(&spec, set, count) };
+                let mut spec = JobSpec { datasets, ..t.warm_start(&spec, set, count) };
+                spec.trainer.lora = self.trainer.lora.as_ref().map(|lora| lora.spec(0));
                 spec.validate().context("transcripts")?;
                 warm_start = Some(WarmStart { spec, chooses_learning_rate: t.learning_rate.is_none() });
             } else {
@@ -205,10 +210,14 @@ impl JobFile {
         }
     }
 
-    /// A rate that the user has tuned stays constant.
+    /// Whether alpha and the schedule get the defaults for adapters. They would change the meaning of a rate that the user
+    /// has tuned.
+    fn has_default_updates(&self) -> bool {
+        self.trains_adapters_by_rewards() && self.trainer.learning_rate.is_none()
+    }
+
     fn schedule(&self) -> Schedule {
-        let decays = self.trains_adapters_by_rewards() && self.trainer.learning_rate.is_none();
-        let shape = if decays { ScheduleShape::Linear } else { ScheduleShape::Constant };
+        let shape = if self.has_default_updates() { ScheduleShape::Linear } else { ScheduleShape::Constant };
         self.trainer.schedule.unwrap_or(Schedule { shape, ..Schedule::default() })
     }
 
@@ -245,7 +254,7 @@ impl JobFile {
                 schedule: self.schedule(),
                 mismatch_kl_alarm: t.mismatch_kl_alarm,
                 algorithm: self.algorithm(),
-                lora: t.lora.as_ref().map(LoraTable::spec),
+                lora: t.lora.as_ref().map(|lora| lora.spec(if self.has_default_updates() { ALPHA } else { 0 })),
                 gradient_checkpointing: t.gradient_checkpointing,
                 dtype: t.dtype,
                 update_kl_target: t.update_kl_target,

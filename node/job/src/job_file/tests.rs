@@ -192,22 +192,39 @@ fn only_what_a_job_with_adapters_leaves_open_gets_the_defaults_for_stale_batches
         let spec = block_on(JobFile::parse(&text).unwrap().into_submission(Path::new("."))).unwrap().spec;
         let is_masked = spec.trainer.algorithm == AlgorithmSpec::for_adapters();
         assert!(is_masked || spec.trainer.algorithm == AlgorithmSpec::default());
-        (default_learning_rate(&spec, 886_912), spec.trainer.schedule.shape, is_masked)
+        let alpha = spec.trainer.lora.as_ref().map_or(0.0, |lora| lora.alpha);
+        (default_learning_rate(&spec, 886_912), alpha, spec.trainer.schedule.shape, is_masked)
     };
     for (rest, expected) in [
-        ("", (2e-4, Constant, false)),
-        ("trainer.lora.rank=32", (1e-3, Linear, true)),
-        ("trainer.lora.rank=128", (1e-3, Linear, true)),
-        ("trainer.lora.rank=4", (8e-3, Linear, true)),
-        ("trainer.lora={rank=4,alpha=16}\nalgorithm='grpo'", (2e-3, Linear, false)),
-        ("trainer.lora.rank=32\ngroups_per_step=256", (2e-3, Linear, true)),
-        ("trainer={lora.rank=32,schedule.shape='cosine'}\ngroups_per_step=36", (1.5e-3, Cosine, true)),
-        ("trainer={lora.rank=32,schedule.shape='constant'}\ngroups_per_step=256", (1e-3, Constant, true)),
+        ("", (2e-4, 0.0, Constant, false)),
+        ("trainer.lora.rank=4", (1e-3, 32.0, Linear, true)),
+        ("trainer.lora.rank=128", (1e-3, 128.0, Linear, true)),
+        ("trainer.lora={rank=4,alpha=16}\nalgorithm='grpo'", (1e-3, 16.0, Linear, false)),
+        ("trainer.lora.rank=4\ngroups_per_step=256", (2e-3, 32.0, Linear, true)),
+        ("trainer={lora.rank=4,schedule.shape='cosine'}\ngroups_per_step=36", (1.5e-3, 32.0, Cosine, true)),
+        ("trainer={lora.rank=4,schedule.shape='constant'}\ngroups_per_step=256", (1e-3, 32.0, Constant, true)),
     ] {
         assert_eq!(chosen(rest), expected, "{rest}");
     }
-    let (_, shape, is_masked) = chosen("trainer={lora.rank=4,learning_rate=3e-4}\nalgorithm={}");
-    assert_eq!((shape, is_masked), (Constant, false), "a named rate and algorithm mean what they meant in 0.5.0");
+    let (_, alpha, shape, is_masked) = chosen("trainer={lora.rank=4,learning_rate=3e-4}\nalgorithm={}");
+    assert_eq!((alpha, shape, is_masked), (4.0, Constant, false), "a named rate and algorithm keep their meaning");
+}
+
+#[test]
+fn warm_starts_and_distillation_keep_an_alpha_of_the_rank() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("t.jsonl"), r#"{"id":"a","prompt":"1+1=","completion":"2"}"#).unwrap();
+    let submission = |rest: &str| {
+        let text = format!("name='a'\nsteps=9\nmodel={{name='m'}}\ntrainer.lora.rank=4\n{rest}");
+        block_on(JobFile::parse(&text).unwrap().into_submission(dir.path())).unwrap()
+    };
+    let tasks = "tasks=[{name='t',train='t.jsonl'}]";
+    let warmed = submission(&format!("{tasks}\ntranscripts='t.jsonl'"));
+    let others =
+        [submission("transcripts='t.jsonl'"), submission(&format!("{tasks}\nteacher={{model={{name='big'}}}}"))];
+    let specs = [&warmed.spec, &warmed.warm_start.as_ref().unwrap().spec, &others[0].spec, &others[1].spec];
+    assert_eq!(specs.map(|spec| spec.trainer.lora.as_ref().unwrap().alpha), [32.0, 4.0, 4.0, 4.0]);
+    assert!(specs[1..].iter().all(|spec| spec.trainer.schedule == Schedule::default()));
 }
 
 #[test]
