@@ -4,8 +4,10 @@ CARGO ?= cargo
 # One profile for the demo, the tests and the benchmarks, so that everything compiles once.
 PROFILE := --release
 # Of `make conformance` and `make environments`: folders of tests/conformance, of examples/environments. Of `make acceptance`:
-# parts of scripts/acceptance.sh. If empty, all that are due.
+# parts of scripts/acceptance.sh. If empty, all.
 ONLY ?=
+# Of `make acceptance`: simulator, mesh, engines, cuda, ecosystem or packages. If empty, all.
+SUITE ?=
 # Of `make dist` and `make packages`: linux-x86_64, linux-aarch64, windows-x86_64 or macos-aarch64. If empty, this machine's.
 PLATFORM ?=
 # Of `make soak`.
@@ -24,7 +26,7 @@ help:
 	@echo "make test-all all tests that CI runs, and a list of those that it skipped"
 	@echo "make conformance   usual SDKs, unmodified, against a mesh with a real model (ONLY=litellm: one of them)"
 	@echo "make environments  ten steps of a real model in each of examples/environments, and with agents' frameworks (ONLY=mcp: one of them)"
-	@echo "make acceptance    both of them, and the other proofs that take too long for every change (ONLY=packages: one part)"
+	@echo "make acceptance    both of them, and the other tests that take too long for every change (SUITE=mesh: one suite, ONLY=homes: one part)"
 	@echo "make soak     hours of churn, cuts and kills, judged (HOURS=2 SEED=1); root, for the cuts"
 	@echo "make cuda-check    compile for GPUs and test the engine on the first one, if there is one (brings a CUDA toolkit)"
 	@echo "make bench    measure this machine"
@@ -73,7 +75,7 @@ environments: build
 	scripts/environments.sh $(ONLY)
 
 acceptance: build
-	scripts/acceptance.sh $(ONLY)
+	scripts/acceptance.sh $(or $(ONLY),$(if $(SUITE),--suite $(SUITE)))
 
 soak: build
 	STARLING_TEST_PATIENCE=$${STARLING_TEST_PATIENCE:-3} $(TARGET)/release/soak --hours $(HOURS) --seed $(SEED) --log soak/$(shell date +%Y%m%d-%H%M%S)

@@ -1,16 +1,29 @@
 #!/usr/bin/env bash
-# acceptance.sh [--status | PART...]: the proofs that take too long for every change. Without arguments it runs those that
-# have not passed since their subject last changed, so it goes on where it stopped. On two cores the longest parts take
-# one to two hours, after `make build` and, for those that use packages, after `make dist` for their platforms.
+# acceptance.sh [--status | --suite SUITE... | PART...]: the tests that take too long for every change. Without arguments it
+# runs all suites. A suite leaves out the parts that have passed for this release, so it goes on where it stopped. A part
+# that is named runs in any case.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
-all=(slow conformance environments notebook comparisons recipes babyai bfcl exports engines scaling engine_install cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu many_models shared_engines forks guest pairs int4 int4_recipes images browser publish homes internet timing large_tasks long_jobs stalls home_machines shared_steps real_pools volunteers simulation seeds pools speed_up planted windows arm three_systems macos old_linux image packages tutorials rustdoc cuda audit)
 . scripts/environment.sh
-# The last run of each part: its name, its commit and its result.
+suites=(simulator mesh engines cuda ecosystem packages)
+# A suite's parts. Those of `by_name` reproduce published figures, or need a former release's program.
+parts_of() {
+  case "$1" in
+    simulator) echo simulation seeds pools planted long_jobs ;;
+    mesh) echo homes internet timing large_tasks stalls home_machines shared_steps many_models forks guest ;;
+    engines) echo slow engines scaling engine_install pairs int4 images volunteers ;;
+    cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
+    ecosystem) echo conformance environments notebook comparisons exports ;;
+    packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
+    by_name) echo learning steps_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up former_release previous_release ;;
+  esac
+}
+# The last run of each part: its name, the release, the commit, the result and the minutes.
 record=tests/acceptance.tsv
+release="$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)"
 
 # The end-to-end tests of a module that `make test-all` leaves out.
 ignored() {
@@ -39,12 +52,17 @@ with_trl() {
   PATH="$target/release:$PATH" "$python" "$@"
 }
 recipe() { with_trl tests/python/recipes.py "$target/recipes" "$@"; }
-# It runs only when it is named, because it takes over an hour and needs BANKING77, a folder with train.csv and test.csv.
+# These two need BANKING77, a folder with train.csv and test.csv.
 learning() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
   PYTHONPATH="$target/recipes/site-packages" with_trl tests/learning/curves.py --model "$target/models/SmolLM2-135M-Instruct" \
-    --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/learning" || return
-  with_trl tests/learning/staleness.py --model "$target/models/SmolLM2-135M-Instruct" --banking77 "$BANKING77"
+    --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/learning"
+}
+steps_to_reward() {
+  local venv="$target/venv-babyai"
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && environment "$venv" tests/python/requirements-babyai.txt &&
+    PATH="$target/release:$PATH" "$venv/bin/python" tests/learning/suite.py --model "$target/models/SmolLM2-135M-Instruct" \
+      --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/steps-to-reward"
 }
 comparisons() (
   export PYTHONPATH="$target/recipes/site-packages"
@@ -83,7 +101,7 @@ engines() {
   mkdir -p "$target/family-templates"
   cp "$STARLING_TEST_TRL_TEMPLATES"/{qwen3,qwen3_5_think,gemma4_v10}.jinja "$target/family-templates" || return
   STARLING_TEST_TEMPLATES="$target/family-templates" STARLING_TEST_PYTHON_TRANSFORMERS="$STARLING_TEST_PYTHON_ENGINE" \
-    cargo test --release --locked -p starling-gateway --test integration -- --ignored \
+    cargo test --release --locked -p starling-gateway --test integration -- --ignored --nocapture \
     the_templates_of_a_directory exports_with_every_template || return
   local family
   export STARLING_TEST_SAMPLER_MODELS=
@@ -162,8 +180,7 @@ browser() {
 }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
-# It needs nginx and tinyproxy.
-internet() { ignored_anywhere internet --test-threads=1 --skip previous_release; }
+internet() { debian_packages nginx-light tinyproxy-bin && ignored_anywhere internet --test-threads=1 --skip previous_release; }
 # The tests that call `check_timing`, and those that measure nothing but times.
 timing() {
   STARLING_TEST_TIMING=1 cargo test --release --locked --workspace --test integration -- --include-ignored --test-threads=1 \
@@ -176,7 +193,7 @@ shared_steps() {
     STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" pool_tests SharedSteps
 }
 real_pools() { pool_tests Speed; }
-# It runs only when it is named, because it needs STARLING_TEST_FORMER, the program of release 0.4.0.
+# It needs STARLING_TEST_FORMER, the program of release 0.4.0.
 former_release() { pool_tests FormerRelease; }
 large_tasks() { ignored large_tasks; }
 stalls() { for _ in {1..20}; do ignored stalls || return; done; }
@@ -187,9 +204,10 @@ home_machines() {
     STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" PATH="$venv/bin:$PATH" \
       "$venv/bin/python" tests/python/home_machines.py TwoServers RealModel
 }
-# It runs only when it is named, because it needs STARLING_TEST_PREVIOUS, the program of release 0.5.0.
+# It needs STARLING_TEST_PREVIOUS, the program of release 0.5.0.
 previous_release() {
   PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease &&
+    PATH="$target/release:$PATH" python3 tests/python/resuming.py PreviousRelease &&
     cargo test --release --locked -p starling-tests --test integration -- --ignored --nocapture tickets::previous_release
 }
 long_jobs() {
@@ -225,102 +243,45 @@ image() { scripts/platforms.sh image; }
 tutorials() { make packages && python3 tests/python/tutorials.py "$target/packages"; }
 rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
 
-# The paths whose changes can change what a part proves beyond `make test-all`. Most parts run a whole node, but `make test-all`
-# covers that, so a part is not due for a change in code that it only passes through.
-subject() {
-  local mesh=(protocol storage node/core node/swim node/transport node/compute)
-  local builtin=(node/engine node/compute node/checkpoint)
-  local external=(node/external node/compute node/checkpoint)
-  local learning=(node/compute/src/train protocol/src/{advantage,algorithm,credit}.rs)
-  local python=(python examples/helpers)
-  local packaging=(packaging scripts/cross scripts/{cross,packages,platforms,rocksdb_unity}.sh Cargo.toml .cargo)
-  local systems=("${packaging[@]}" node/machine tests/tests/platforms.rs tests/python/{smoke,windows}.py)
-  case "$1" in
-    slow) echo "${mesh[@]}" "${external[@]}" simulations node/bench node/daemon/src/dashboard .config/nextest.toml ;;
-    babyai) echo "${learning[@]}" node/compute/src/grammar examples/python/babyai.py tests/python/babyai_pool.py ;;
-    conformance) echo node/gateway tests/conformance scripts/conformance.sh docs/reference/compatibility.md ;;
-    environments) echo examples/environments examples/agents examples/helpers node/agents scripts/environments.sh ;;
-    notebook) echo "${python[@]}" examples/python/first_gpu.ipynb tests/python/{notebook.py,requirements-notebook.txt} ;;
-    comparisons) echo "${python[@]}" "${learning[@]}" node/job node/checkpoint node/gateway/src/{text,supervised.rs} tests/python/{,tool_}comparisons.py ;;
-    recipes) echo "${python[@]}" "${learning[@]}" examples/python tests/python/recipes.py tests/tests/pins.rs ;;
-    bfcl) echo "${learning[@]}" examples/python/bfcl.py examples/environments/bfcl node/gateway/src/text ;;
-    exports) echo node/checkpoint node/daemon/src/admin/export{,_gguf}.rs tests/python/{recipes,servers,ollama_gguf}.py ;;
-    engines) echo "${external[@]}" node/gateway/src/text tests/tests/engines.rs ;;
-    scaling) echo node/external tests/tests/scaling.rs ;;
-    engine_install) echo "${external[@]}" tests/python/vllm_cpu_plugin ;;
-    cuda_stub | cuda_stub_trainer) echo "${external[@]}" tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
-    cuda_stub_node) echo node/external node/doctor node/bench/src/benchmarks/gpu tests/python/cuda_stub :!tests/python/cuda_stub/limits.json ;;
-    cuda_cards) echo node/external node/daemon/src/guest tests/python/cuda_{stub,cards.py} :!tests/python/cuda_stub/limits.json ;;
-    first_gpu) echo "${python[@]}" node/external docs/getting-started/first-gpu.md tests/python/{cuda_stub,first_gpu.py} :!tests/python/cuda_stub/limits.json ;;
-    many_models) echo node/core/src/{consensus,hosting,models,maintenance,client,assignment.rs} tests/tests/many_models.rs ;;
-    shared_engines) echo node/external node/core/src/hosting tests/python/shared_engines.py ;;
-    forks) echo protocol/src/resume.rs node/core/src/{leader,episode_list.rs} node/daemon/src/dashboard tests/python/{resuming,forks_real_model,dashboard_episodes}.py ;;
-    guest) echo node/daemon/src/guest node/llama node/machine tests/python/guest.py tests/tests/volunteers/guest.rs ;;
-    pairs) echo "${external[@]}" node/job tests/python/pairs.py ;;
-    int4) echo "${external[@]}" node/llama tests/tests/int4.rs ;;
-    int4_recipes) echo node/checkpoint node/llama tests/python/int4_recipes.py ;;
-    images) echo node/external node/gateway/src/{api/images.rs,expansion.rs} node/core/src/*/images.rs tests/python/images.py ;;
-    browser) echo "${learning[@]}" examples/python/browser.py node/external/src/torch tests/python/images.py ;;
-    publish) echo storage node/core/src/{blobs,leader/publish.rs} tests/tests/publish.rs ;;
-    homes) echo node/mesh node/transport node/swim tests/tests/homes.rs ;;
-    internet) echo node/mesh node/transport node/core/src/{consensus,membership,blobs} node/daemon/src/admin/{tickets,connect}.rs tests/tests/internet ;;
-    timing) echo node/mesh node/agents node/core/src/client node/daemon/src/dashboard/web tests/tests/{life,throughput}.rs ;;
-    large_tasks) echo node/job protocol/src/task{,.rs} node/core/src/{task_sets.rs,blobs,client/long_tasks.rs} tests/tests/large_tasks.rs ;;
-    stalls) echo node/mesh node/core/src/{blobs,leader,rollouts,deadlines.rs,task.rs} tests/tests/stalls.rs ;;
-    home_machines | previous_release) echo node/core/src/{consensus,stopping.rs} protocol/src/meeting.rs "${python[@]}" tests/python/home_machines.py ;;
-    long_jobs) echo storage node/core/src/consensus protocol/src/{control,consumed,job_state}.rs node/core/tests/consensus ;;
-    shared_steps | former_release) echo node/compute/src/train node/core/src/leader/sharing protocol/src/shared_step tests/tests/shared_steps.rs tests/python/pools.py ;;
-    real_pools) echo protocol/src/{ledger,shared_step,volunteers} node/core/src/{client,leader} tests/python/pools.py ;;
-    volunteers) echo node/compute node/engine protocol/src/{draw.rs,volunteers,volunteers.rs} node/core/src/*/volunteers.rs tests/tests/volunteers ;;
-    simulation | seeds | pools | speed_up) echo "${mesh[@]}" node/memory-network simulations ;;
-    planted) echo simulations/src/{invariants,oracle.rs} simulations/tests/planted.rs protocol/src/planted.rs ;;
-    windows | arm | three_systems | macos | old_linux) echo "${systems[@]}" ;;
-    image) echo "${packaging[@]}" scripts/image.sh ;;
-    packages) echo "${packaging[@]}" tests/tests/packages.rs ;;
-    tutorials) echo README.md docs/getting-started packaging "${python[@]}" node/src/cli.rs tests/python/tutorials.py ;;
-    rustdoc) echo ':(glob)**/src/**/*.rs' ;;
-    cuda) echo "${builtin[@]}" scripts/cuda.sh ;;
-    audit) echo deny.toml ;;
-    learning) echo "${learning[@]}" tests/learning ;;
-  esac
-  echo Cargo.lock ":!$record" :!simulations/tests/planted.sha256
-}
-# is_unchanged PART COMMIT
-is_unchanged() {
-  local paths
-  read -ra paths <<<"$(subject "$1" | xargs)"
-  git diff --quiet "$2" -- "${paths[@]}" 2>/dev/null && [ -z "$(git ls-files --others --exclude-standard -- "${paths[@]}")" ]
-}
-is_due() {
-  local commit result
-  read -r _ commit result < <(grep -w "^$1" "$record") || return 0
-  [ "$result" != passed ] || ! is_unchanged "$1" "$commit"
+has_passed() { awk -v part="$1" -v release="$release" '$1 == part && $2 == release && $4 == "passed" { found = 1 } END { exit !found }' "$record"; }
+refuse() {
+  echo "acceptance: expected one of $1, got $2" >&2
+  exit 2
 }
 
 if [ "${1:-}" = --status ]; then
-  for part in "${all[@]}"; do
-    last="$(awk -v part="$part" '$1 == part { print $3 " at " $2 }' "$record")"
-    printf '%-18s %s%s\n' "$part" "${last:-no run on record}" "$(! is_due "$part" || echo ', due')"
+  for suite in "${suites[@]}" by_name; do
+    for part in $(parts_of "$suite"); do
+      last="$(awk -v part="$part" '$1 == part { print $4 " for " $2 " at " $3 ($5 == "" ? "" : " in " $5 " min") }' "$record")"
+      printf '%-10s %-18s %s\n' "$suite" "$part" "${last:-no run on record}"
+    done
   done
   exit
 fi
-if [ $# -eq 0 ]; then
-  for part in "${all[@]}"; do
-    if is_due "$part"; then set -- "$@" "$part"; else echo "acceptance: $part has passed, and its subject is unchanged"; fi
+[ $# -gt 0 ] || set -- --suite "${suites[@]}"
+parts=()
+if [ "$1" = --suite ]; then
+  for suite in "${@:2}"; do
+    [[ " ${suites[*]} " == *" $suite "* ]] || refuse "${suites[*]}" "$suite"
+    for part in $(parts_of "$suite"); do
+      if has_passed "$part"; then echo "acceptance: $part has passed for $release"; else parts+=("$part"); fi
+    done
   done
+else
+  all="$(for suite in "${suites[@]}" by_name; do parts_of "$suite"; done | xargs)"
+  for part in "$@"; do [[ " $all " == *" $part "* ]] || refuse "$all" "$part"; done
+  parts=("$@")
 fi
-for part in "$@"; do
-  [[ " ${all[*]} learning former_release previous_release " == *" $part "* ]] || { echo "acceptance: expected one of ${all[*]} learning former_release previous_release, got $part" >&2; exit 2; }
-done
 # A part whose tests were skipped must not go on record as passed.
 export STARLING_TEST_SKIP=never
 failed=()
-for part in "$@"; do
+for part in "${parts[@]}"; do
   SECONDS=0
   commit="$(git rev-parse --short=8 HEAD)" result=passed
-  is_unchanged "$part" "$commit" || commit+=+changes
+  [ -z "$(git status --porcelain -- . ":!$record" :!simulations/tests/planted.sha256)" ] || commit+=+changes
   "$part" || { failed+=("$part") && result=failed; }
-  { grep -vw "^$part" "$record" || true; printf '%s\t%s\t%s\n' "$part" "$commit" "$result"; } | sort -o "$record"
+  row="$(printf '%s\t' "$part" "$release" "$commit" "$result")$(((SECONDS + 59) / 60))"
+  { grep -vw "^$part" "$record" || true; echo "$row"; } | sort -o "$record"
   echo "acceptance: $part took $((SECONDS / 60)) min $((SECONDS % 60)) s"
 done
 [ ${#failed[@]} -eq 0 ] || { echo "acceptance: failed: ${failed[*]}" >&2; exit 1; }

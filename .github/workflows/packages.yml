@@ -1,4 +1,4 @@
-# Builds the packages and tries each on its own system. They stay artifacts of the run: nothing is published.
+# Builds the packages and tries each on its own system. A tag's run then attaches them to a draft release.
 name: Packages
 
 on:
@@ -78,3 +78,27 @@ jobs:
           /usr/bin/starling --version
           docker load --input artifacts/starling-docker.tar
           docker run --rm --init starling demo --steps 6
+
+  release:
+    needs: [build, smoke]
+    if: startsWith(github.ref, 'refs/tags/')
+    runs-on: ubuntu-24.04
+    timeout-minutes: 15
+    permissions:
+      contents: write
+    steps:
+      - uses: actions/download-artifact@v4
+        with:
+          path: artifacts
+      # Both Linux platforms name their images alike.
+      - run: |
+          mkdir release
+          for file in artifacts/*/*; do
+            name="$(basename "$file")"
+            case "$name" in *.tar) name="${name%.tar}-$(basename "$(dirname "$file")").tar" ;; esac
+            mv "$file" "release/$name"
+          done
+          cd release && sha256sum -- * > ../SHA256SUMS && mv ../SHA256SUMS .
+      - run: gh release create "$GITHUB_REF_NAME" release/* --repo "$GITHUB_REPOSITORY" --draft --verify-tag --title "$GITHUB_REF_NAME" --notes "See CHANGELOG.md."
+        env:
+          GH_TOKEN: ${{ github.token }}
