@@ -1,5 +1,6 @@
 """The size of updates, and a learning rate that follows it. `starling` must be in PATH."""
 
+import itertools
 import unittest
 
 from guest import Node, until
@@ -47,8 +48,10 @@ class Steering(Case):
             self.assertTrue(3e-4 < sorted(metric(steps[-5:], "update_kl"))[2] < 3e-3, metric(steps, "update_kl"))
 
     def test_steps_that_train_nothing_leave_the_rate_and_it_stays_within_its_bounds(self):
-        def sometimes(completions, trainer_state, **_):
-            return varied(completions) if trainer_state.global_step not in (1, 2) else [0] * len(completions)
+        episodes = itertools.count()
+
+        def sometimes(completions, **_):
+            return [0 if next(episodes) // 32 in (1, 2) else reward for reward in varied(completions)]
 
         rates = metric(list(self.steer(1e-6, 10, steps=8, reward=sometimes)), "learning_rate")
         self.assertEqual([rate and round(rate / 1e-6) for rate in rates], [1, None, None, 2, 4, 8, 16, 16])
