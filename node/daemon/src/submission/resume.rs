@@ -86,7 +86,8 @@ pub(crate) async fn resume(node: Node, id: JobId, request: ResumeRequest) -> Res
     if stored.strangers == Strangers::Unsaid {
         remarks
             .notes
-            .push("the earlier job trusted every node, and this one trains only on invited nodes' work".into());
+            .push("the earlier job is of a release that trusted every node; this one trains only on invited nodes' work, unless \
+             you submit its file with `resume = true` and `strangers`".into());
     }
     let has_agent = version.status.agents.bundles.iter().any(|bundle| bundle.status == BundleStatus::Current);
     if let Some(fork) = request.fork.as_ref().filter(|_| has_agent && !spec.supervised) {
