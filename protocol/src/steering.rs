@@ -37,7 +37,8 @@ mod tests {
 
     #[test]
     fn the_rate_and_each_change_are_bounded() {
-        assert_eq!([0.0, 1e9].map(|at_peak| settled(at_peak, 1.0)), [16.0, 1.0 / 16.0]);
-        assert_eq!([0.0, 1e9].map(|update_kl| next_rate_factor(1.0, 0.005, 1.0, update_kl)), [2.0, 0.5]);
+        assert_eq!((settled(0.0, 1.0), settled(1e9, 1.0)), (16.0, 1.0 / 16.0));
+        let change = |update_kl| next_rate_factor(1.0, 0.005, 1.0, update_kl);
+        assert_eq!((change(0.0), change(1e9)), (2.0, 0.5));
     }
 }

@@ -12,7 +12,7 @@ _EVALUATED_AT_ONCE = 32
 
 
 @torch.no_grad()
-def accuracy(heldout: list[Row], model: Any, tokenizer: Any) -> float:
+def accuracy_of(heldout: list[Row], model: Any, tokenizer: Any) -> float:
     """The share of held-out messages whose greedy completion is the right word and the end token.
 
     That holds exactly if each of these tokens is the likeliest after those before it, which takes one forward pass.

@@ -12,7 +12,7 @@ import starling
 import torch
 import transformers
 
-from accuracy import accuracy
+from accuracy import accuracy_of
 from banking import Banking, correct
 from run import BETAS, GROUP_SIZE, GROUPS_PER_STEP, MAX_TOKENS, Point, Settings
 
@@ -57,7 +57,7 @@ def train(model: Path, banking: Banking, settings: Settings, **keys: int) -> lis
                 path = job.export(export / str(point.step), version=f"step-{point.step}") if point.step else model
                 policy = transformers.AutoModelForCausalLM.from_pretrained(path, dtype=torch.float32)
                 with torch.autocast("cpu", torch.bfloat16, enabled=settings.dtype == "bf16"):
-                    point.accuracy = accuracy(banking.heldout, policy, tokenizer)
+                    point.accuracy = accuracy_of(banking.heldout, policy, tokenizer)
                 shutil.rmtree(export, ignore_errors=True)
             return points
         finally:

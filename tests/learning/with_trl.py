@@ -11,7 +11,7 @@ import torch
 import transformers
 import trl.trainer.utils
 
-from accuracy import accuracy
+from accuracy import accuracy_of
 from banking import Banking, correct
 from run import BETAS, GROUP_SIZE, GROUPS_PER_STEP, MAX_TOKENS, Point, Settings
 
@@ -31,7 +31,7 @@ def train(model: Path, banking: Banking, settings: Settings) -> list[Point]:
 
     def accuracy() -> float:
         with torch.autocast("cpu", torch.bfloat16, enabled=settings.dtype == "bf16"):
-            return accuracy(banking.heldout, policy, tokenizer)
+            return accuracy_of(banking.heldout, policy, tokenizer)
 
     points = [Point(0, 0, 0, accuracy=accuracy())]
 

@@ -56,6 +56,7 @@ impl Point {
         }
         train.extend(m.teacher_kl.map(|kl| ("teacher_kl", kl)));
         train.extend(m.update_kl.map(|kl| ("update_kl", kl)));
+        train.extend(m.rate_factor.map(|factor| ("rate_factor", factor)));
         let mut values: BTreeMap<_, _> =
             train.into_iter().map(|(name, value)| (format!("train/{name}"), value)).collect();
         for (phase, ms) in [("collect", m.collect_ms), ("train", m.train_ms), ("replicate", m.replicate_ms)] {
@@ -157,6 +158,9 @@ mod tests {
             grammar: Some(Default::default()),
             episode_stats: Some(Default::default()),
             teacher_kl: Some(0.5),
+            update_kl: Some(0.004),
+            rate_factor: Some(2.0),
+            advice: Some(starling_protocol::step::Advice::Clipping { share: 0.3 }),
             unshared: Some(starling_protocol::shared_step::Unshared::Minibatches),
             bottleneck: Some(starling_protocol::ledger::Bottleneck::Training),
             images: Some(starling_protocol::step::StepImages { encoded: 3, ..Default::default() }),

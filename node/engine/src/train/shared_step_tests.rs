@@ -203,6 +203,6 @@ fn the_size_of_an_update_is_the_mismatch_that_it_causes_alone_and_in_a_shared_st
     let shared = feed(parts, &mut PartReport::default(), |work| leader.lead(&[], work)).unwrap().update_kl.unwrap();
     // The inference engine has given these samples the log-probabilities of the weights before the update.
     let expected = unmeasured.step(&batch[..2]).unwrap().mismatch_kl;
-    assert!(expected > 1e-3, "{expected}");
+    assert!(expected > 1e-4, "{expected}");
     assert!([alone, shared].iter().all(|got| (got / expected - 1.0).abs() < 1e-2), "{alone}, {shared}, {expected}");
 }

@@ -138,7 +138,7 @@ fn history_is_compared_exactly_unless_said_otherwise() {
 #[test]
 fn adapters_are_on_every_linear_layer_unless_said_otherwise() {
     let lora = job("[trainer.lora]\nrank = 8").unwrap().trainer.lora.unwrap();
-    assert_eq!(lora, LoraSpec { rank: 8, alpha: 8.0, targets: LoraTarget::ALL.to_vec() });
+    assert_eq!(lora, LoraSpec { rank: 8, alpha: 32.0, targets: LoraTarget::ALL.to_vec() });
     let some = job("[trainer.lora]\nrank = 8\nalpha = 16.0\ntargets = ['q_proj', 'v_proj']").unwrap();
     let lora = some.trainer.lora.clone().unwrap();
     assert_eq!((lora.scale(), lora.targets), (2.0, vec![LoraTarget::QProj, LoraTarget::VProj]));
@@ -223,7 +223,7 @@ fn warm_starts_and_distillation_keep_an_alpha_of_the_rank() {
     let others =
         [submission("transcripts='t.jsonl'"), submission(&format!("{tasks}\nteacher={{model={{name='big'}}}}"))];
     let specs = [&warmed.spec, &warmed.warm_start.as_ref().unwrap().spec, &others[0].spec, &others[1].spec];
-    assert_eq!(specs.map(|spec| spec.trainer.lora.as_ref().unwrap().alpha), [32.0, 4.0, 4.0, 4.0]);
+    assert_eq!(specs.map(|spec| spec.trainer.lora.as_ref().map(|lora| lora.alpha)), [32.0, 4.0, 4.0, 4.0].map(Some));
     assert!(specs[1..].iter().all(|spec| spec.trainer.schedule == Schedule::default()));
 }
 
