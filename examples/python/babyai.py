@@ -120,7 +120,7 @@ def main() -> None:
     parser.add_argument("--seed", type=int, default=1)
     parser.add_argument("--steps", type=int, default=40)
     parser.add_argument("--stop-above", type=float, default=0.96, help="stops once the mean reward of three steps is higher")
-    parser.add_argument("--learning-rate", type=float)
+    parser.add_argument("--learning-rate", type=float, default=9.8e-5, help="a constant rate, as the job may stop early")
     parser.add_argument("--episodes", type=int, default=200, help="unseen seeds in an evaluation")
     parser.add_argument(
         "--evaluate",

@@ -159,7 +159,9 @@ def train(options: argparse.Namespace, tasks: list[Task], seed: int, out: Path) 
             seed=seed,
             strangers="checked",
             sampling={"max_tokens": TOKENS_MAX},
-            trainer={"lora": {"rank": 16}},
+            # The published scores were measured with these settings.
+            algorithm="grpo",
+            trainer={"lora": {"rank": 16, "alpha": 16}, "schedule": {"shape": "constant"}},
             data=owner,
         )
         assert job.warm_start is not None

@@ -173,12 +173,7 @@ async fn exports_have_the_messages_and_the_trained_tokens_of_their_episodes() {
 #[ignore = "needs STARLING_TEST_TRL_TEMPLATES: `make acceptance` runs it"]
 async fn exports_with_every_template_of_trl_are_read_again() {
     let paths = templates_in(Path::new(&std::env::var_os("STARLING_TEST_TRL_TEMPLATES").unwrap()));
-    // The node refuses a few templates with the tokenizer of these tests, so they have no episodes.
-    let families = paths.iter().filter_map(|path| {
-        let family = std::panic::catch_unwind(|| Family::load(path));
-        family.inspect_err(|_| eprintln!("{}: cannot be loaded", path.display())).ok()
-    });
-    assert!(check_all(families, 3).await < 0.05);
+    assert!(check_all(paths.iter().map(|path| Family::load(path)), 3).await < 0.05);
 }
 
 #[tokio::test]
