@@ -76,6 +76,10 @@ class ModelError(Exception):
         with contextlib.suppress(ValueError, LookupError, TypeError):
             self.code = json.loads(text)["error"]["code"]
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A pool of processes hangs on an exception that cannot be unpickled.
+        return type(self), (self.status, str(self).partition(": ")[2])
+
 
 class Message(dict):
     """The model's message. `finish_reason` is "stop", "tool_calls", or "length" if the completion was truncated.

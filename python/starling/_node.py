@@ -38,6 +38,10 @@ class Refused(Error):
         super().__init__(message)
         self.status, self.code = status, code
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A pool of processes hangs on an exception that cannot be unpickled.
+        return type(self), (self.status, str(self)), vars(self)
+
 
 @dataclasses.dataclass(frozen=True)
 class Failure:

@@ -143,7 +143,8 @@ class Intents(Problem):
 class BabyAI(Problem):
     """The recipe's environment, scored by the share of solved rooms. It needs minigrid."""
 
-    score_every = 20
+    # An evaluation in between could keep the waiting episodes idle for so long that the node ends them.
+    score_every = 40
 
     def __init__(self, level: str, groups: int = 4) -> None:
         sys.path.append(str(REPOSITORY / "examples/python"))

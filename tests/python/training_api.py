@@ -4,6 +4,7 @@ import asyncio
 import json
 import os
 import pathlib
+import pickle
 import re
 import signal
 import subprocess
@@ -39,6 +40,12 @@ class Training(unittest.TestCase):
         job = starling.train(**{"model": model, "tasks": ROWS, **NODE, **SMALL, **keys})
         self.addCleanup(job.stop)
         return job
+
+    def test_errors_can_be_passed_between_processes(self):
+        refusal = starling.ModelError(400, '{"error": {"code": "episode_max_turns"}}')
+        for error in (_node.Refused(503, "later", "no_work"), refusal, starling.EpisodeError("failed", "task-1")):
+            copy = pickle.loads(pickle.dumps(error))
+            self.assertEqual((type(copy), str(copy), vars(copy)), (type(error), str(error), vars(error)))
 
     def test_reward_functions_are_called_as_trl_calls_them(self):
         def checked(prompts, completions, completion_ids, answer, trainer_state, log_metric, log_extra, **kwargs):

@@ -2,6 +2,7 @@
 
 use crate::NodeCore;
 use crate::node::CreateModelError;
+use crate::questions::QuestionError;
 use crate::runtime::spawn;
 use starling_protocol::control::ModelFiles;
 use starling_protocol::manifest::Manifest;
@@ -9,6 +10,7 @@ use starling_protocol::record::Role;
 use starling_protocol::resume::ModelSeed;
 use starling_protocol::wire::{MEETING_REVISION, ModelsCall};
 use starling_protocol::{ModelName, NodeId};
+use starling_transport::CallError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,6 +21,8 @@ const CREATED_WITHIN: Duration = Duration::from_secs(60);
 const BYTES_PER_S_MIN: u64 = 62_500;
 /// The announcement of a new model reaches the node that asked for it within this time.
 const ANNOUNCED_WITHIN: Duration = Duration::from_secs(10);
+/// A server refuses a node that has just joined until it has that node's record with its invitation.
+const INVITATION_KNOWN_WITHIN: Duration = Duration::from_secs(10);
 
 impl NodeCore {
     /// Creates a model from `weights`, which are in this node's store.
@@ -53,7 +57,15 @@ impl NodeCore {
         let _kept = self.blobs().keep(&manifests, None);
         let len_bytes: u64 = manifests.iter().map(|manifest| manifest.len_bytes).sum();
         let limit = CREATED_WITHIN + Duration::from_secs(len_bytes / BYTES_PER_S_MIN);
-        let reply = self.question_within(server, &ModelsCall::Create(Box::new(seed)), limit).await;
+        let (call, asked) = (ModelsCall::Create(Box::new(seed)), Instant::now());
+        let reply = loop {
+            match self.question_within(server, &call, limit).await {
+                Err(QuestionError::Call(CallError::Failed { .. })) if asked.elapsed() < INVITATION_KNOWN_WITHIN => {
+                    sleep(Duration::from_millis(250)).await;
+                }
+                reply => break reply,
+            }
+        };
         if let Some(why) = reply.map_or_else(|error| Some(error.to_string()), |reply| reply.refusal) {
             return Err(CreateModelError::AtServer { server, why });
         }

@@ -78,7 +78,7 @@ impl NodeCore {
             agents: leader.as_ref().map(|l| l.deployments()).unwrap_or_default(),
             activity,
             ledger: leader.as_ref().and_then(|l| l.ledger_status()),
-            jobs: jobs_of(&state),
+            jobs: job_statuses(&state),
             servers: state.servers.clone(),
             layout: state.layout,
             pins: state.pins.clone(),
@@ -159,8 +159,9 @@ impl NodeCore {
     }
 }
 
-/// Of the jobs that are over, only the one that a script would resume keeps its `script`, which may be long.
-fn jobs_of(state: &ModelState) -> Vec<JobStatus> {
+/// The status of each job. Of those that are over, only the one that a script would resume keeps its `script`, which may be long.
+#[must_use]
+pub fn job_statuses(state: &ModelState) -> Vec<JobStatus> {
     let resumable = state.last_trained_job().map(|job| job.job);
     let status = |job: &JobState| {
         let mut status = JobStatus::from(job);

@@ -112,6 +112,17 @@ fn rows_from(format: &ChatFormat, rollout: &Rollout, log: Option<&MessageLog>) -
     Some(rows)
 }
 
+/// Some templates write a space before each answer. The model samples it, so the agent gets it as a part of the text.
+/// `None` if no answer begins with one.
+fn without_leading_spaces(messages: &[RowMessage]) -> Option<Vec<RowMessage>> {
+    let has_space = |it: &RowMessage| it.message.role == "assistant" && it.message.content.starts_with(' ');
+    let mut messages = messages.iter().any(has_space).then(|| messages.to_vec())?;
+    for RowMessage { message, .. } in messages.iter_mut().filter(|it| has_space(it)) {
+        message.content.remove(0);
+    }
+    Some(messages)
+}
+
 /// The timeline whose rows are being made.
 struct Source<'a> {
     format: &'a ChatFormat,
@@ -167,9 +178,14 @@ impl Source<'_> {
             self.checked(RowContent::Chat { messages, tools: tools.clone(), chat_template_kwargs }, turns)
         };
         let as_it_is = row(messages.clone());
+        if as_it_is.difference.is_none() {
+            return as_it_is;
+        }
         let has_calls = messages.iter().any(|it| !it.message.tool_calls.is_empty());
-        let retried = (as_it_is.difference.is_some() && has_calls).then(|| row(self.as_written(messages, turns)));
-        retried.filter(|row| row.difference.is_none()).unwrap_or(as_it_is)
+        let written = self.as_written(messages, turns);
+        let unspaced = without_leading_spaces(&written);
+        let others = has_calls.then_some(written).into_iter().chain(unspaced);
+        others.map(row).find(|row| row.difference.is_none()).unwrap_or(as_it_is)
     }
 
     /// `messages` without two things in which the agent's copy of a call may differ from what the model wrote.

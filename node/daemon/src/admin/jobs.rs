@@ -7,7 +7,7 @@ use futures::{StreamExt, stream};
 use starling_api::points::Point;
 use starling_api::step_notices::{alarm, warnings};
 use starling_api::types::jobs::{Job, JobEntry, JobList, JobsQuery, StepList, StepsQuery, UnavailableJobs};
-use starling_protocol::status::JobStatus;
+use starling_core::job_statuses;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::{JobId, ModelName, PolicyVersion};
 use std::time::Duration;
@@ -64,7 +64,7 @@ async fn entries_of(node: &Node, announced: ModelAnnouncement, deadline: Instant
     let core = &node.core;
     let jobs = async {
         match core.groups().state(&model) {
-            Some(state) => Ok(state.get().jobs.iter().map(JobStatus::from).collect()),
+            Some(state) => Ok(job_statuses(&state.get())),
             None if dropped => core.jobs_of(&model).await.map_err(|error| error.to_string()),
             None => core.status_at_group(&model).await.map(|status| status.jobs).map_err(|error| error.to_string()),
         }

@@ -26,6 +26,8 @@ fn essence(message: &Value) -> Value {
         json!([call["function"]["name"], arguments])
     });
     let content = message["content"].as_str().unwrap_or_default().trim_end_matches('\n');
+    // A space that the template writes before each answer belongs to the template.
+    let content = content.strip_prefix(' ').unwrap_or(content);
     json!([message["role"], message["name"], content, calls.collect::<Value>(), message["tool_call_id"]])
 }
 
