@@ -79,6 +79,11 @@ class Sums(Problem):
 
 
 def calc(x: str) -> int:
+    """Computes one operation.
+
+    Args:
+        x: Two integers with an operator between them.
+    """
     match = re.fullmatch(r"(-?\d{1,18})([-+*])(-?\d{1,18})", x)
     if match is None:
         raise ValueError(x)
