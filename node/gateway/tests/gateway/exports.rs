@@ -175,7 +175,7 @@ async fn exports_have_the_messages_and_the_trained_tokens_of_their_episodes() {
 #[ignore = "needs STARLING_TEST_TRL_TEMPLATES: `make acceptance` runs it"]
 async fn exports_with_every_template_of_trl_are_read_again() {
     let paths = templates_in(Path::new(&std::env::var_os("STARLING_TEST_TRL_TEMPLATES").unwrap()));
-    assert!(check_all(paths.iter().map(|path| Family::load(path)), 3).await < 0.05);
+    assert!(check_all(paths.iter().map(|path| Family::load(path)), 3).await < 0.01);
 }
 
 #[tokio::test]

@@ -20,7 +20,7 @@ const REASONING: &str = "Let me look.";
 /// The tokens at which the families' `generation_config.json` stops, where their templates do not show them.
 const STOPS: [&str; 4] = ["<|eom_id|>", "<|content_model_end_sampling|>", "<｜end▁of▁sentence｜>", "<|im_end|>"];
 static SPECIAL: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r#"<\|\w+\|>|<｜[^｜ ]+｜>|<\w+_of_turn>|\[/?[A-Z_]{4,}\]|<\|\w+>|<\w+\|>|<\|"\|>|</assistant>|<image>"#)
+    Regex::new(r#"<\|\w+\|>|<｜[^｜ ]+｜>|<\w+_of_turn>|\[/?[A-Z_]{4,}\]|<\|\w+>|<\w+\|>|<\|"\|>|</assistant>|<image>|<end_of_utterance>"#)
         .unwrap()
 });
 
