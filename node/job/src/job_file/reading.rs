@@ -19,7 +19,7 @@ use std::collections::BTreeSet;
 use std::path::Path;
 
 /// With one alpha, updates have the same size at all low ranks. Raising the rate instead also speeds up the matrix `A`, and
-/// learns more slowly.
+/// was unsteady on sums.
 const ALPHA: u32 = 32;
 
 /// A job whose tasks were read.
