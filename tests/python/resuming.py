@@ -249,7 +249,7 @@ class Team(Case):
         server.command("job", "resume", job.id, "--steps=1", "--fork=unharmed")
         duration = time.monotonic() - begun
         expected = weights(starling.attach("unharmed", data=server.data).wait().export(self.out / "unharmed"))
-        for share in (0.2, 0.4, 0.6, 0.8):
+        for share in (0.2, 0.4, 0.6, 0.7, 0.8, 0.9):
             name = f"killed-at-{share}"
             words = ["job", "resume", job.id, "--steps=1", f"--fork={name}"]
             with subprocess.Popen(["starling", "--data", server.data, *words], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL):

@@ -413,7 +413,7 @@ impl NodeCore {
         if self.services.models.is_dropped(model) {
             return Err(CreateModelError::Dropped(model.clone()));
         }
-        if self.services.models.get(model).is_some() || self.services.groups.state(model).is_some() {
+        if self.services.models.get(model).is_some() || self.services.groups.has_replica(model) {
             return Err(CreateModelError::Exists(model.clone()));
         }
         if self.services.models.reported().len() >= MODELS_MAX || self.services.groups.has_created_too_many() {
@@ -641,7 +641,7 @@ impl NodeCore {
         let (view, state) = (self.services.groups.leadership(model)?.get(), self.services.groups.state(model)?.get());
         let voters = self.services.groups.voters(model);
         let is_going_quiet = self.services.groups.is_quiet(model) && !view.is_quiet;
-        if voters.is_empty() || is_going_quiet {
+        if voters.is_empty() || is_going_quiet || self.services.groups.is_being_created(model) {
             return None;
         }
         Some(ModelAnnouncement {

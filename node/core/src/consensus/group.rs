@@ -80,6 +80,11 @@ impl Group {
         self.metrics().membership_config.membership().get_node(&node).is_some()
     }
 
+    /// Whether this node opened the group to create its model, and has not applied the first entry.
+    pub(super) fn awaits_own_first_entry(&self) -> bool {
+        self.inviter.lock().is_none() && self.lineage == Lineage::default() && self.state.get().model.is_none()
+    }
+
     pub(super) fn metrics(&self) -> RaftMetrics<TypeConfig> {
         self.raft.metrics().get()
     }

@@ -289,6 +289,19 @@ impl Groups {
     pub fn models(&self) -> Vec<ModelName> {
         self.groups.lock().keys().cloned().collect()
     }
+    /// Whether this node has a replica of the model. A creation that ended before the first entry was logged leaves a group
+    /// without a model, and may be repeated.
+    #[must_use]
+    pub fn has_replica(&self, model: &ModelName) -> bool {
+        self.group(model).is_some_and(|group| {
+            let metrics = group.metrics();
+            !group.awaits_own_first_entry() || metrics.last_applied.map(|id| id.index) < metrics.last_log_index
+        })
+    }
+    /// Whether this node has begun to create the model, and has not applied its first entry.
+    pub(crate) fn is_being_created(&self, model: &ModelName) -> bool {
+        self.group(model).is_some_and(|group| group.awaits_own_first_entry())
+    }
     /// The model's state, as it changes.
     #[must_use]
     pub fn state(&self, model: &ModelName) -> Option<Receiver<Arc<ModelState>>> {

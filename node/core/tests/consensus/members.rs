@@ -16,6 +16,27 @@ use tokio::time::sleep;
 use super::support::*;
 
 #[tokio::test(start_paused = true)]
+async fn a_creation_that_failed_leaves_no_model_and_can_be_repeated_after_a_restart() {
+    let mut world = World::new(1);
+    world.start(id(1), Role::Server).await;
+    let first = ControlEntry::ModelCreated {
+        fork: None,
+        model: model(),
+        weights: Manifest::of(b"0"),
+        files: BTreeMap::new(),
+        roster: Default::default(),
+    };
+    world.groups(id(1)).create(&model(), &[id(1), id(2)], first.clone()).await.unwrap_err();
+    assert!(!world.groups(id(1)).has_replica(&model()));
+    world.crash(id(1), true);
+    world.start(id(1), Role::Server).await;
+    assert_eq!(world.groups(id(1)).models(), [model()]);
+    assert!(!world.groups(id(1)).has_replica(&model()));
+    world.groups(id(1)).create(&model(), &[id(1)], first).await.unwrap();
+    assert!(world.groups(id(1)).has_replica(&model()));
+}
+
+#[tokio::test(start_paused = true)]
 async fn servers_that_join_become_voters_one_by_one() {
     let mut world = World::with_group(8, 1).await;
     for n in 2..=6 {

@@ -361,7 +361,7 @@ async fn bring_one(
     quantize: Option<Quantization>,
     arrivals: &Arrivals,
 ) -> anyhow::Result<bool> {
-    let is_known = || core.models().get(model).is_some() || core.groups().state(model).is_some();
+    let is_known = || core.models().get(model).is_some() || core.groups().has_replica(model);
     // After a restart the model is in this node's store.
     if is_known() {
         return Ok(false);

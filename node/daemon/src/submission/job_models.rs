@@ -286,7 +286,8 @@ pub(super) async fn check(node: &Node, s: &Submission) -> Result<Vec<String>, Ad
 /// yet.
 pub(super) fn is_known(core: &NodeCore, model: &ModelName) -> bool {
     // The announcement of a drop may arrive before this node's replica has applied it.
-    let has_replica = core.groups().state(model).is_some_and(|state| !state.get().dropped);
+    let has_replica =
+        core.groups().has_replica(model) && core.groups().state(model).is_some_and(|it| !it.get().dropped);
     core.models().get(model).is_some() || has_replica && !core.models().is_dropped(model)
 }
 

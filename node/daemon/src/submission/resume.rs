@@ -1,6 +1,6 @@
 //! Jobs that resume others: `resume = true` in a job file, and `POST /jobs/{job}/resume`.
 
-use super::job_models::JobModel;
+use super::job_models::{JobModel, is_known};
 use super::{stop, submit_prepared, with_leader};
 use crate::admin::jobs;
 use crate::admin::versions::Version;
@@ -182,7 +182,14 @@ impl<'a> Plan<'a> {
         }
         let is_unused_copy =
             |copy: ModelStatus| copy.jobs.is_empty() && copy.weights.as_ref() == Some(&self.version.weights);
-        if !core.status_at_group(name).await.is_ok_and(is_unused_copy) {
+        // After a restart, it takes a moment until the copy's group answers.
+        let earlier_copy = with_leader(|| async {
+            if !is_known(core, name) {
+                return Ok(None);
+            }
+            core.status_at_group(name).await.map(Some).map_err(|error| error.to_string())
+        });
+        if !earlier_copy.await?.is_some_and(is_unused_copy) {
             self.version.copy(core, name).await?;
         }
         if self.point.is_some() {
