@@ -110,21 +110,25 @@ fn check_targets(seed: u64) {
     let targets = [
         (pool(0, 0, 16, 128, 12_000), 1.0),
         (pool(7, 56, 4, 512, 4400), 10.0),
+        (pool(7, 56, 16, 128, 3600), 3.7),
+        (pool(7, 0, 16, 128, 3600), 4.0),
+        (pool(7, 56, 4, 256, 3200), 8.0),
         (pool(2, 0, 16, 128, 7000), 2.3),
         (pool(0, 4, 16, 128, 10_000), 1.55),
-        (pool(7, 0, 16, 128, 3600), 4.0),
         (pool(7, 0, 4, 512, 7200), 5.5),
-        (pool(7, 56, 16, 128, 3000), 3.7),
         (pool(7, 56, 4, 128, 2600), 5.5),
         // The second baseline: the owner alone, with the settings of the largest pool.
         (pool(0, 0, 4, 512, 36_000), 0.9),
     ];
     let rates = targets.map(|(pool, _)| pool.episodes_per_hour(seed));
-    let [alone, largest, .., alone_with_large_batches] = rates;
+    let [alone, largest, with_large_adapters, .., alone_with_large_batches] = rates;
     for ((pool, target), rate) in targets.iter().zip(rates) {
         assert!(rate >= target * alone, "{pool:?}: expected {target} times the owner's rate, got {:.2}", rate / alone);
     }
     assert!(largest >= 10.0 * alone_with_large_batches);
+    // The invited servers alone take 88 to 96 s, depending on the seed.
+    let step_s = 3600.0 * 128.0 / with_large_adapters;
+    assert!(step_s <= 98.0, "volunteers slow the steps of eight invited servers to {step_s:.0} s");
 }
 
 #[test]

@@ -2,6 +2,7 @@
 
 use crate::NodeCore;
 use crate::access::permissions::{Action, Denied, Request};
+use crate::blobs::{Traders, is_traded_apart};
 use async_trait::async_trait;
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};
@@ -57,7 +58,8 @@ impl Inbound for Dispatch {
             Request::Blobs(BlobCall::Offer { mut wanted, count, only_new }) => {
                 wanted.truncate(starling_protocol::wire::OFFER_WANTED_MAX);
                 wanted.retain(|chunk| core.may_read_chunk(from, *chunk));
-                services.blobs.on_call(BlobCall::Offer { wanted, count, only_new }).await
+                let reply = services.blobs.offer(core.traders_of(from), wanted, count, only_new).await;
+                Ok(encode(&reply).into())
             }
             Request::Blobs(call) => services.blobs.on_call(call).await,
             Request::Leader(call) => core.on_leader_call(from, call).await.map(|reply| encode(&reply).into()),
@@ -127,6 +129,14 @@ impl Inbound for Dispatch {
 }
 
 impl NodeCore {
+    /// A call for chunks names no model, so any running job with adapters counts.
+    fn traders_of(&self, peer: NodeId) -> Traders {
+        let has_adapters =
+            |model: &ModelName| self.groups().state(model).is_some_and(|state| is_traded_apart(&state.get()));
+        let is_apart = !self.invited().has(peer) && self.models().running().iter().any(|it| has_adapters(&it.model));
+        if is_apart { Traders::Volunteers } else { Traders::Servers }
+    }
+
     /// Tells a group without a leader that `request` needs one, since an idle group opens no new branch.
     fn note_work(&self, from: NodeId, request: &Request) {
         let Request::Leader(LeaderCall { model, ask }) = request else { return };

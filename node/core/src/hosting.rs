@@ -470,7 +470,10 @@ impl Hosting {
             }
             Box::pin(self.try_mirror((model, state), base, peers)).await?;
         }
-        let shared = self.blobs.among(services.models.swarm_of(model));
+        let lacks_only_adapters = crate::blobs::is_traded_apart(state) && self.get(model).is_some();
+        let models = &services.models;
+        let swarm = if lacks_only_adapters { models.adapter_swarm_of(model) } else { models.swarm_of(model) };
+        let shared = self.blobs.among(swarm);
         let opened = ModelWeights { dtype: dtype_of(state), ..shared.open_version(weights, delta, peers).await? };
         // Slower servers fetch them from here.
         self.blobs.prefer([weights].into_iter().chain(delta.map(|delta| &delta.patch)));

@@ -36,6 +36,8 @@ use tokio::time::{Instant, sleep};
 
 /// Limit of one call to a leader.
 const LEADER_LIMIT: Duration = Duration::from_secs(5);
+/// Fewer volunteers hardly delay the invited servers, and need them as sources.
+const VOLUNTEERS_APART_MIN: usize = 5;
 /// Limit of a proposal, which waits for a quorum.
 const PROPOSE_LIMIT: Duration = Duration::from_secs(15);
 
@@ -372,6 +374,18 @@ impl Models {
             all.retain(|node| *node == leader || servers.contains(node) || !busy.contains(node));
         }
         Some(Swarm { leader: all.remove(all.iter().position(|node| *node == leader)?), peers: all })
+    }
+
+    /// The swarm for a step's adapters. A shared step waits until the invited servers have them, so these do not trade with
+    /// a crowd of volunteers: in one swarm they would get them later, and spend the uplinks that their gradients need.
+    pub(crate) fn adapter_swarm_of(&self, model: &ModelName) -> Option<Swarm> {
+        let Swarm { leader, peers } = self.swarm_of(model)?;
+        let is_invited = |node: &NodeId| self.authorization.level_for(model, *node) >= Level::Invited;
+        let is_volunteer = !is_invited(&self.transport.local());
+        let (invited, volunteers): (Vec<_>, Vec<_>) = peers.iter().copied().partition(is_invited);
+        let is_crowd = volunteers.len() + usize::from(is_volunteer) >= VOLUNTEERS_APART_MIN;
+        let own_kind = if is_volunteer { volunteers } else { invited };
+        Some(Swarm { leader, peers: if is_crowd { own_kind } else { peers } })
     }
 
     /// Live voters and servers of `model`: nodes that may have its weights, files and tasks.

@@ -18,7 +18,8 @@ mod weights;
 
 pub use fetching::Fetched;
 pub use mirror::{Mirror, MirroredFiles};
-pub(crate) use swarm::Swarm;
+pub(crate) use offers::Traders;
+pub(crate) use swarm::{Swarm, is_traded_apart};
 
 use crate::TransferError;
 use crate::deadlines::Deadlines;

@@ -1,7 +1,7 @@
 //! Answers to peers that ask for chunks.
 
 use super::transfer::{Target, fetch_chunks};
-use super::{BlobError, Blobs};
+use super::{BlobError, Blobs, Traders};
 use crate::runtime::{blocking, spawn};
 use bytes::Bytes;
 use futures::stream::{StreamExt, TryStreamExt};
@@ -24,10 +24,7 @@ impl Blobs {
     pub async fn on_call(&self, call: BlobCall) -> Result<Bytes, InboundError> {
         let reply = match call {
             BlobCall::Get(hash) => self.give(hash).await,
-            BlobCall::Offer { wanted, count, only_new } => self
-                .offer(wanted, count, only_new)
-                .await
-                .map_or_else(|e| BlobReply::Refused(e.to_string()), BlobReply::Offered),
+            BlobCall::Offer { wanted, count, only_new } => self.offer(Traders::Servers, wanted, count, only_new).await,
             BlobCall::Hold { manifests, from: source, delta } => {
                 let _kept = self.keep(&manifests, delta.as_ref());
                 let mut delta = delta;

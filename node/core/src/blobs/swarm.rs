@@ -10,6 +10,7 @@ use super::weights::Work;
 use super::{BlobError, Blobs, HAVE_LIMIT};
 use futures::future::{join_all, try_join_all};
 use parking_lot::Mutex;
+use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::node_status::Slowness;
 use starling_protocol::transfer::Outcome;
@@ -38,6 +39,13 @@ const ROUND_TRIPS_OF_A_ROUND: u32 = 16;
 /// First and longest pause after an empty offer.
 const PAUSE: (Duration, Duration) = (Duration::from_millis(20), Duration::from_millis(250));
 const CHUNK_LIMIT: Duration = Duration::from_secs(60);
+
+/// Whether invited servers and volunteers may fetch this version in separate swarms. The leader then sends two copies, so it
+/// must consist of adapters, or be as small.
+pub(crate) fn is_traded_apart(state: &ModelState) -> bool {
+    const SMALL_LEN_BYTES: u64 = 16 << 20;
+    state.made_by_adapters().is_some() || state.weights.as_ref().is_some_and(|it| it.len_bytes <= SMALL_LEN_BYTES)
+}
 
 /// A model's leader, and its other servers.
 #[derive(Debug)]

@@ -215,7 +215,7 @@ impl Contributor<'_> {
         if missing.is_none() {
             self.loaded.clear();
         }
-        let blobs = services.blobs.among(services.models.swarm_of(&leader.model));
+        let blobs = services.blobs.among(services.models.adapter_swarm_of(&leader.model));
         for (age, version) in versions.iter().enumerate().take(missing.unwrap_or(usize::MAX)).rev() {
             let sources = services.models.sources_of(&leader.model);
             let weights = match blobs.open_version(&version.weights, version.delta.as_ref(), &sources).await {
