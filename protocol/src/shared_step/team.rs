@@ -9,6 +9,8 @@ const CONTRIBUTORS_MAX: usize = 16;
 const RECENT_STEPS: usize = 6;
 /// One more server is recruited while the leader waits for episodes for less than this share of the time.
 const RECRUIT_BELOW: f64 = 0.1;
+/// Below this share, the number of servers that train doubles.
+const DOUBLE_BELOW: f64 = 0.02;
 /// The slowest one is released while the leader waits for more than this share.
 const RELEASE_ABOVE: f64 = 0.3;
 /// Above this share of unused capacity, the leader waits for long episodes and not for servers. A contributor is then
@@ -125,7 +127,7 @@ impl Team {
         }
     }
 
-    /// Recruits or releases one server, and forgets those that are no `candidates` any more, unless they rest.
+    /// Recruits servers or releases one, and forgets those that are no `candidates` any more, unless they rest.
     pub fn adjust(&mut self, candidates: &[Candidate]) {
         let is_candidate = |server: &NodeId| candidates.iter().any(|candidate| candidate.server == *server);
         let steps = self.steps;
@@ -141,8 +143,11 @@ impl Team {
             if let Some(slowest) = recruited.max_by(|a, b| slowness(&a.pace).total_cmp(&slowness(&b.pace))) {
                 (slowest.rests_until, slowest.no_part) = (Some(steps), Some(NoPart::NotNeeded));
             }
-        } else if waiting_share < recruit_below && self.contributors().count() < CONTRIBUTORS_MAX {
-            self.recruit(candidates, newest.published_s);
+        } else if waiting_share < recruit_below {
+            // A job may need only a few dozen steps, and must not spend them on recruiting.
+            let contributors = self.contributors().count();
+            let more = if waiting_share < DOUBLE_BELOW { contributors + 1 } else { 1 };
+            (0..more.min(CONTRIBUTORS_MAX - contributors)).for_each(|_| self.recruit(candidates, newest.published_s));
         }
     }
 
@@ -240,12 +245,20 @@ mod tests {
     fn the_fastest_are_recruited_while_training_is_the_limit_and_the_slowest_released_first() {
         let (mut team, servers) = (Team::default(), candidates(&[0.5, 2.0, 1.0]));
         assert_eq!(after(&mut team, 1, (100.0, 10.0), &servers), [0; 0]);
-        assert_eq!(after(&mut team, 2, (0.0, 10.0), &servers), [2, 3]);
+        assert_eq!(after(&mut team, 2, (0.5, 10.0), &servers), [2, 3]);
+        assert_eq!(after(&mut team, 1, (0.5, 10.0), &servers).len(), 3);
         assert_eq!(after(&mut team, 20, (2.5, 10.0), &servers).len(), 3);
         assert_eq!(after(&mut team, 1, (30.0, 10.0), &servers), [2, 3]);
         assert_eq!(team.no_part(servers[0].server), Some(NoPart::NotNeeded));
         assert_eq!(after(&mut Team::default(), 50, (0.0, 10.0), &candidates(&[1.0; 30])).len(), CONTRIBUTORS_MAX);
         assert_eq!(after(&mut Team::default(), 50, (0.0, 0.9), &servers), [0; 0]);
+    }
+
+    #[test]
+    fn the_team_doubles_while_the_leader_never_waits() {
+        let (mut team, servers) = (Team::default(), candidates(&[1.0; 30]));
+        let sizes = [(); 7].map(|()| after(&mut team, 1, (0.0, 10.0), &servers).len());
+        assert_eq!(sizes, [0, 1, 3, 7, 15, CONTRIBUTORS_MAX, CONTRIBUTORS_MAX]);
     }
 
     #[test]
