@@ -3,11 +3,12 @@
 use crate::NodeCore;
 use crate::questions::QuestionError;
 use crate::runtime::blocking;
+use starling_protocol::control::ModelState;
 use starling_protocol::resume::ResumePoint;
 use starling_protocol::status::JobStatus;
 use starling_protocol::wire::{ModelsCall, ModelsReply};
 use starling_protocol::{ModelName, PolicyVersion};
-use starling_storage::steps;
+use starling_storage::{Store, StoreError, steps};
 use std::time::Duration;
 
 /// A reply may have the difficulties of a million tasks, or a thousand evaluations.
@@ -73,13 +74,33 @@ impl NodeCore {
         if state.model.is_none() || version > state.version {
             return Err(lacking());
         }
-        let mut resume_point = state.resume_point(version).map(Box::new);
-        let (store, model) = (self.store().clone(), model.clone());
-        if let Some(point) = &mut resume_point
-            && let Some(step) = blocking(move || steps::step(&*store, &model, version)).await??
-        {
-            point.source.sets = step.sets;
-        }
-        Ok(ModelsReply { resume_point, is_saving: is_saving && version == state.version, ..ModelsReply::default() })
+        let (store, model, is_newest) = (self.store().clone(), model.clone(), version == state.version);
+        let resume_point = blocking(move || resume_point_at(version, &state, &*store, &model)).await??;
+        Ok(ModelsReply { resume_point, is_saving: is_saving && is_newest, ..ModelsReply::default() })
     }
+}
+
+/// The resume point with the progress that its job had at `version`. The model's state has only the newest progress.
+fn resume_point_at(
+    version: PolicyVersion,
+    state: &ModelState,
+    store: &dyn Store,
+    model: &ModelName,
+) -> Result<Option<Box<ResumePoint>>, StoreError> {
+    let Some(mut point) = state.resume_point(version) else { return Ok(None) };
+    let source = &mut point.source;
+    if let Some(step) = steps::step(store, model, version)? {
+        source.sets = step.sets;
+    }
+    if version != state.version && source.rate_factor.is_some() {
+        // A step that trained nothing logs no factor.
+        let run_steps = source.run_steps();
+        let logged = (0..run_steps.min(version.steps())).find_map(|back| {
+            let step = steps::step(store, model, state.lineage.back(version, back));
+            step.map(|step| step?.metrics.rate_factor).transpose()
+        });
+        let of_fork = state.fork.as_ref().filter(|_| run_steps > version.steps());
+        source.rate_factor = logged.transpose()?.or(of_fork.and_then(|fork| fork.source.rate_factor));
+    }
+    Ok(Some(Box::new(point)))
 }

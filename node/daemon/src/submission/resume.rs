@@ -274,9 +274,16 @@ fn remarks_on(spec: &JobSpec, point: &ResumePoint, status: &ModelStatus) -> Rema
     let mut remarks = Remarks::default();
     let (name, model) = (&source.spec.name, &source.spec.model);
     remarks.notes.push(format!("it resumes job {name} from {model}@{version}, with steps {} to {planned}", done + 1));
-    let schedule = spec.trainer.schedule;
+    let (schedule, before) = (spec.trainer.schedule, &source.spec.trainer);
+    let is_steered = spec.trainer.update_kl_target.is_some();
+    let mut rate_factor = source.rate_factor.filter(|_| is_steered);
+    if let Some(factor) = rate_factor.take_if(|_| spec.trainer.learning_rate.total_cmp(&before.learning_rate).is_ne()) {
+        remarks.notes.push(format!(
+            "steering starts again from the new learning rate; it had multiplied the former one by {factor:.2}"
+        ));
+    }
     if schedule.shape != ScheduleShape::Constant && planned != source.spec.planned_steps() {
-        let rate = spec.trainer.learning_rate * schedule.factor(done, planned);
+        let rate = spec.trainer.learning_rate * rate_factor.unwrap_or(1.0) * schedule.factor(done, planned);
         remarks.notes.push(format!(
             "the learning rate goes on at {rate:.2e}, as if {planned} steps had been planned instead of {}",
             source.spec.planned_steps()
