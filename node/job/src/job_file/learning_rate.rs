@@ -13,9 +13,10 @@ const ADAPTERS: f64 = 10.0;
 /// Highest rate for adapters: above it the embedded model learns its training tasks as well, and held-out ones less.
 const ADAPTERS_MOST: f64 = 1e-3;
 
-/// The episodes of a step above which the rate rises, and the most by which it does.
+/// The episodes of a step above which the rate rises.
 const EPISODES: f64 = 128.0;
-const BATCH_FACTOR_MAX: f64 = 2.0;
+/// The most by which it rises. With a factor of 2, one of three runs on stale batches of 512 episodes collapsed.
+const BATCH_FACTOR_MAX: f64 = std::f64::consts::SQRT_2;
 
 /// The peak learning rate of `job` for a model with this number of parameters.
 #[must_use]

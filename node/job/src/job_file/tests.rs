@@ -200,8 +200,8 @@ fn only_what_a_job_with_adapters_leaves_open_gets_the_defaults_for_stale_batches
         ("trainer.lora.rank=4", (1e-3, 32.0, Linear, true)),
         ("trainer.lora.rank=128", (1e-3, 128.0, Linear, true)),
         ("trainer.lora={rank=4,alpha=16}\nalgorithm='grpo'", (1e-3, 16.0, Linear, false)),
-        ("trainer.lora.rank=4\ngroups_per_step=256", (2e-3, 32.0, Linear, true)),
-        ("trainer={lora.rank=4,schedule.shape='cosine'}\ngroups_per_step=36", (1.5e-3, 32.0, Cosine, true)),
+        ("trainer.lora.rank=4\ngroups_per_step=256", (1.4e-3, 32.0, Linear, true)),
+        ("trainer={lora.rank=4,schedule.shape='cosine'}\ngroups_per_step=24", (1.2e-3, 32.0, Cosine, true)),
         ("trainer={lora.rank=4,schedule.shape='constant'}\ngroups_per_step=256", (1e-3, 32.0, Constant, true)),
     ] {
         assert_eq!(chosen(rest), expected, "{rest}");
