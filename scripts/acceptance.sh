@@ -18,7 +18,7 @@ parts_of() {
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments notebook comparisons exports ;;
     packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
-    by_name) echo learning steps_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up former_release previous_release ;;
+    by_name) echo learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up former_release previous_release ;;
   esac
 }
 # The last run of each part: its name, the release, the commit, the result and the minutes.
@@ -64,6 +64,7 @@ steps_to_reward() {
     PATH="$target/release:$PATH" "$venv/bin/python" tests/learning/suite.py --model "$target/models/SmolLM2-135M-Instruct" \
       --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/steps-to-reward"
 }
+time_to_reward() { PATH="$target/release:$PATH" python3 tests/learning/time_to_reward.py; }
 comparisons() (
   export PYTHONPATH="$target/recipes/site-packages"
   with_trl tests/python/comparisons.py && with_trl tests/python/tool_comparisons.py &&
@@ -218,7 +219,7 @@ volunteers() {
   STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
   export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
   STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" cargo test --release --locked --workspace --test integration \
-    -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that
+    -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that && pool_tests Volunteers
 }
 simulation() { "$target/release/starling" sim --seeds 1..200; }
 ignored_anywhere() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::" "${@:2}"; }

@@ -142,7 +142,8 @@ class Intents(Problem):
         return Result(float(episode.chat(episode.task["prompt"], **fields)["content"] == episode.task["answer"]))
 
     def score_task(self, node: Node, episode: Episode) -> float:
-        return float(self.play(episode, temperature=0).reward == 1)
+        # Outside an episode of the job, its limit on tokens does not apply.
+        return float(self.play(episode, temperature=0, **self.keys["sampling"]).reward == 1)
 
 
 class BabyAI(Problem):
@@ -157,7 +158,7 @@ class BabyAI(Problem):
 
         self._room, self.keys, self.groups = babyai.Room, babyai.LIMITS, groups
         rooms = [{"level": level, "seed": seed} for seed in range(10_000)]
-        self.heldout, self.train = rooms[:100], rooms[100:]
+        self.heldout, self.train = rooms[:200], rooms[200:]
 
     def play(self, episode: Episode) -> Result:
         room = self._room()

@@ -26,6 +26,7 @@ sys.path.append(str(Path(__file__).parents[2] / "python"))
 from starling import Episode  # noqa: E402
 from starling._node import Node  # noqa: E402
 
+from interpolation import crossing  # noqa: E402
 from problems import BabyAI, Calculator, Digits, Intents, Problem, Sums, Task  # noqa: E402
 
 GROUP_SIZE = 8
@@ -47,20 +48,25 @@ class Row:
     """The target for the mean score after the last step."""
     fall: float = math.inf
     """The most that a run's score may lie below its best so far."""
+    trainer: dict[str, Any] = dataclasses.field(default_factory=dict)
+    """Further settings of the trainer."""
 
 
+FASTER = {"learning_rate": 2e-4, "schedule": {"shape": "linear"}, "dtype": "bf16"}
 ROWS = {
     "sums-1x": Row("sums", 1, 1, 16, steps_to_goal=38),
+    "sums-2x": Row("sums", 2, 4, 4, steps_to_goal=24),
     "sums-4x": Row("sums", 4, 4, 4, steps_to_goal=16, final=0.82, fall=0.03),
     "sums-4x-rank-16": Row("sums", 4, 4, 16, steps_to_goal=16, final=0.82, fall=0.03),
     "digits-1x": Row("digits", 1, 1, 16, steps_to_goal=22),
     "digits-1x-stale": Row("digits", 1, 4, 16, steps_to_goal=22),
+    "digits-2x": Row("digits", 2, 4, 4, steps_to_goal=22),
     "digits-4x": Row("digits", 4, 4, 4, steps_to_goal=17),
     "calculator": Row("calculator", 1, 4, 8, steps=30, final=0.75),
     "banking": Row("banking", 1, 0, 16, steps=32, final=0.65, fall=0.05),
     "banking-stale": Row("banking", 1, 4, 16, steps=32, final=0.65, fall=0.05),
-    "babyai": Row("BabyAI-GoToObjS6-v1", 1, 4, 8, steps=40, seeds=1, final=0.9),
-    "babyai-local": Row("BabyAI-GoToLocalS6N2-v0", 2, 0, 32, steps=40, seeds=1, final=0.75),
+    "babyai": Row("BabyAI-GoToObjS6-v1", 2, 4, 8, steps=40, seeds=1, final=0.9, trainer={"dtype": "bf16"}),
+    "babyai-local": Row("BabyAI-GoToLocalS6N2-v0", 2, 0, 32, steps=20, seeds=1, final=0.75, trainer=FASTER),
 }
 
 
@@ -68,14 +74,6 @@ ROWS = {
 class Curve:
     scores: dict[int, float]
     metrics: list[dict[str, Any]]
-
-    def steps_to(self, goal: float) -> float:
-        """Interpolates between two scores."""
-        points = list(self.scores.items())
-        for (step, score), (next_step, next_score) in zip(points, points[1:]):
-            if next_score >= goal:
-                return step + (next_step - step) * (goal - score) / (next_score - score)
-        return math.inf
 
     def largest_fall(self) -> float:
         scores = list(self.scores.values())
@@ -93,7 +91,7 @@ def problem_of(row: Row, options: argparse.Namespace) -> Problem:
 
 
 def submit(node: Node, row: Row, problem: Problem, seed: int, options: argparse.Namespace) -> None:
-    trainer = options.set.get("trainer", {})
+    trainer = {**row.trainer, **options.set.get("trainer", {})}
     job = {
         "name": "suite",
         "model": {"name": MODEL, "from": "embedded"} if problem.is_embedded else {"name": MODEL, "path": str(options.model)},
@@ -169,7 +167,7 @@ def report(name: str, curves: list[Curve]) -> bool:
     """Prints a row's figures, and returns whether it meets its targets."""
     row, figures = ROWS[name], []
     if row.steps_to_goal is not None:
-        steps = statistics.mean(curve.steps_to(GOAL) for curve in curves)
+        steps = statistics.mean(crossing(curve.scores, GOAL) for curve in curves)
         figures.append((f"{steps:.1f} steps to {GOAL} (target {row.steps_to_goal})", steps <= row.steps_to_goal))
     if row.final is not None:
         final = statistics.mean(curve.scores[row.steps] for curve in curves)

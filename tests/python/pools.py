@@ -114,6 +114,25 @@ class Defaults(unittest.TestCase):
                 self.assertFalse(is_raised(exception), exception)
 
 
+class Volunteers(unittest.TestCase):
+    def test_no_honest_token_is_refused_at_the_defaults_for_adapters(self):
+        job = f"""name = 'honest'\nsteps = 24\nstrangers = 'checked'\nsampling.max_tokens = 24\n{EMBEDDED}
+            trainer.lora.rank = 4\ntasks = [{{ name = 'calculator', train = '{REPOSITORY}/tasks/calculator/train.jsonl' }}]"""
+        with Pool() as pool:
+            owner, *_ = [pool.server(invited=invited) for invited in (True, True, False, False)]
+            until("the mesh", lambda: len(owner.get("status")["members"]) == 4)
+            pool.submit(job)
+            pool.client("starling demo-agent --worker", 128)
+            owner.reach(24)
+            steps = [step["metrics"] for step in owner.steps()]
+            trained, refused = (sum(it[kind] for step in steps for it in step["volunteers"].values()) for kind in ("trained", "refused"))
+            rewards = [step["reward"]["calculator"] for step in steps]
+            staleness = max(step["staleness_max"] for step in steps)
+            print(f"{trained} tokens trained, {refused} refused, staleness {staleness}, reward {rewards[0]:.2f} to {rewards[-1]:.2f}")
+            self.assertEqual(refused, 0)
+            self.assertTrue(trained > 10_000 and staleness >= 1 and rewards[-1] > rewards[0] + 0.3)
+
+
 class Speed(unittest.TestCase):
     """Four servers with equal CPU quotas against one."""
 
