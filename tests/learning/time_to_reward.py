@@ -78,17 +78,15 @@ def seconds_to_goal(server_count: int, seed: int) -> float:
         pool.client("starling demo-agent --worker", 256)
         begun = time.time()
         steps = []
-        # The training reward lags behind the weights, so the held-out reward has passed the goal by then.
-        while len(steps) < 6 or statistics.mean(step["metrics"]["reward"]["calculator"] for step in steps[-4:]) < GOAL:
+        # The margin lets the last kept version pass the goal too.
+        while len(steps) < 6 or statistics.mean(step["metrics"]["reward"]["calculator"] for step in steps[-4:]) < GOAL + 0.03:
             assert time.time() < begun + 1800, f"the training reward did not reach {GOAL}"
             time.sleep(3)
             steps += servers[0].steps(len(steps) + 1)
         computing = sum(server.cpu_seconds("train") + server.cpu_seconds("infer") for server in servers)
         computing_share = computing / sum(server.cpu_seconds() for server in servers)
         servers[0].run("job", "stop", job)
-        for server in servers:
-            server.limit(1)
-        # From the newest version back to the last one that misses the goal.
+        # From the newest version back to the last one that misses the goal. The quotas stay, so as not to slow the other run.
         rewards: dict[float, float] = {}
         for step in [step for step in reversed(steps) if step["version"] % KEEP_EVERY == 0]:
             reward = heldout_reward(pool, step["version"])
