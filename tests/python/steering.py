@@ -59,9 +59,10 @@ class Steering(Case):
     def test_a_fork_goes_on_with_the_rate_of_its_version_unless_it_names_another(self):
         job = self.steer(1e-6, 10, steps=4, keep_every=1).wait()
         forks = {"same": {}, "lower": {"trainer": {"learning_rate": 5e-7}}}
-        steps = [step for name, keys in forks.items() for step in starling.resume(job, fork=name, version=1, steps=1, reward=varied, **keys)]
+        shared = {"version": 1, "steps": 1, "reward": varied}
+        steps = [step for name, keys in forks.items() for step in starling.resume(job, fork=name, **shared, **keys)]
         self.assertEqual(metric(steps, "learning_rate"), [2e-6, 5e-7])
-        self.assert_told(r"steering starts again from the new learning rate; it had multiplied the former one by 2\.00")
+        self.assert_told(r"steering starts again from the new learning rate; it had multiplied the old rate by 2\.00")
 
     def test_the_rate_survives_a_change_of_leader_and_a_resume(self):
         quick = ["--election-timeout", "1s", "--device", "cpu"]

@@ -44,7 +44,7 @@ impl std::fmt::Display for Advice {
                 f,
                 "the reward has not risen in {FIRST_STEPS} steps, and the updates hardly change the model (`update_kl` \
                  {update_kl:.1e}): train for more steps, or set `trainer.update_kl_target = 0.005`, which raises the \
-                 learning rate as far as needed"
+                 learning rate up to 16 times"
             ),
         }
     }

@@ -279,7 +279,7 @@ fn remarks_on(spec: &JobSpec, point: &ResumePoint, status: &ModelStatus) -> Rema
     let mut rate_factor = source.rate_factor.filter(|_| is_steered);
     if let Some(factor) = rate_factor.take_if(|_| spec.trainer.learning_rate.total_cmp(&before.learning_rate).is_ne()) {
         remarks.notes.push(format!(
-            "steering starts again from the new learning rate; it had multiplied the former one by {factor:.2}"
+            "steering starts again from the new learning rate; it had multiplied the old rate by {factor:.2}"
         ));
     }
     if schedule.shape != ScheduleShape::Constant && planned != source.spec.planned_steps() {
