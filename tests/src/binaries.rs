@@ -41,6 +41,12 @@ pub fn python_anthropic() -> anyhow::Result<PathBuf> {
     interpreter("STARLING_TEST_PYTHON_ANTHROPIC", "tests/python/requirements-anthropic.txt")
 }
 
+/// `path` as one word of an agent's command or of a shell's, since a checkout's path may have spaces.
+#[must_use]
+pub fn quoted(path: impl AsRef<Path>) -> String {
+    format!("'{}'", path.as_ref().display().to_string().replace('\'', r"'\''"))
+}
+
 fn interpreter(variable: &str, requirements: &str) -> anyhow::Result<PathBuf> {
     let Some(path) = std::env::var_os(variable).map(PathBuf::from) else {
         bail!(

@@ -35,7 +35,7 @@ mod wait;
 pub mod weights;
 
 pub use audit::StoresReport;
-pub use binaries::{agent_binary, python, python_anthropic, starling_binary};
+pub use binaries::{agent_binary, python, python_anthropic, quoted, starling_binary};
 pub use homes::Router;
 pub use job::Job;
 pub use mesh::TestMesh;

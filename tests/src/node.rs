@@ -1,6 +1,6 @@
 //! A node: its process, its folder, its admin routes, its command line.
 
-use crate::binaries::{agent_binary, starling_binary};
+use crate::binaries::{agent_binary, quoted, starling_binary};
 use crate::network::{Space, enter};
 use crate::proxy::Proxy;
 use crate::wait::{patience, until};
@@ -64,7 +64,7 @@ impl Role {
     /// # Errors
     /// When the agent is not built.
     pub fn rust_agent(slots: usize) -> anyhow::Result<Self> {
-        Ok(Self::Client { agent: format!("{} --worker", agent_binary()?.display()), worker: true, slots })
+        Ok(Self::Client { agent: format!("{} --worker", quoted(agent_binary()?)), worker: true, slots })
     }
 
     /// A server that runs the example agent in Rust, too.
@@ -72,7 +72,7 @@ impl Role {
     /// # Errors
     /// When the agent is not built.
     pub fn home(slots: usize) -> anyhow::Result<Self> {
-        Ok(Self::Home { agent: format!("{} --worker", agent_binary()?.display()), slots })
+        Ok(Self::Home { agent: format!("{} --worker", quoted(agent_binary()?)), slots })
     }
 
     fn arguments(&self) -> Vec<String> {

@@ -2,7 +2,7 @@
 //! without failures. And agents that never end.
 
 use anyhow::{Context, ensure};
-use starling_tests::{Job, MODEL, Role, TestMesh, repository, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, quoted, repository, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(300);
@@ -47,7 +47,7 @@ async fn run(percent: u32) -> anyhow::Result<Run> {
     std::fs::write(&file, text)?;
     let submitted = mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
     let id = submitted["job"].as_str().context("a job")?.to_owned();
-    let agent = format!("python3 {}", repository().join("tests/python/flaky_agent.py").display());
+    let agent = format!("python3 {}", quoted(repository().join("tests/python/flaky_agent.py")));
     let helpers = format!("HELPERS={}", repository().join("examples/helpers").display());
     let fail = format!("FAIL={percent}");
     let mut mesh = mesh.with_arguments(&["--agent-env", &helpers, "--agent-env", &fail]);

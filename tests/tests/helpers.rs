@@ -2,7 +2,7 @@
 
 use anyhow::ensure;
 use serde_json::{Value, json};
-use starling_tests::{Job, Role, TestMesh, repository, until};
+use starling_tests::{Job, Role, TestMesh, quoted, repository, until};
 use std::process::Command;
 use std::time::Duration;
 
@@ -13,11 +13,11 @@ async fn an_agent_needs_one_file_and_no_package() -> anyhow::Result<()> {
     let agents = repository().join("examples/agents");
     // The second program searches for Anthropic's API where Anthropic's package does.
     let mut programs = vec![
-        format!("python3 {}", agents.join("plain/agent.py").display()),
-        format!("python3 {}", repository().join("tests/python/anthropic_agent.py").display()),
+        format!("python3 {}", quoted(agents.join("plain/agent.py"))),
+        format!("python3 {}", quoted(repository().join("tests/python/anthropic_agent.py"))),
     ];
     if Command::new("node").arg("--version").output().is_ok_and(|o| o.status.success()) {
-        programs.push(format!("node {}", agents.join("node/agent.mjs").display()));
+        programs.push(format!("node {}", quoted(agents.join("node/agent.mjs"))));
     } else {
         starling_fixtures::skip("Node.js is not installed, so its agent is not tried");
     }
@@ -48,7 +48,7 @@ async fn an_agent_needs_one_file_and_no_package() -> anyhow::Result<()> {
 async fn a_tempered_job_trains_on_policy_and_has_the_means_of_what_its_agent_reports() -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("reported")?;
     mesh.add("server", Role::Server).await?;
-    let agent = format!("python3 {}", repository().join("tests/python/reporting_agent.py").display());
+    let agent = format!("python3 {}", quoted(repository().join("tests/python/reporting_agent.py")));
     mesh.add("client", Role::Client { agent, worker: true, slots: 2 }).await?;
     let job = Job { group_size: 4, ..Job::tiny("reported", 2) }
         .toml()
@@ -81,7 +81,7 @@ async fn a_tempered_job_trains_on_policy_and_has_the_means_of_what_its_agent_rep
 async fn a_bf16_job_is_sampled_in_the_precision_of_its_trainer() -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("precision")?;
     mesh.add("server", Role::Server).await?;
-    let agent = format!("python3 {}", repository().join("tests/python/reporting_agent.py").display());
+    let agent = format!("python3 {}", quoted(repository().join("tests/python/reporting_agent.py")));
     mesh.add("client", Role::Client { agent, worker: true, slots: 2 }).await?;
     let mut class = Vec::new();
     for (steps, dtype) in [(2, "f32"), (4, "bf16")] {

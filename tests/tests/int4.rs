@@ -3,7 +3,7 @@
 use crate::engines::{children, finish, kill};
 use anyhow::{Context, ensure};
 use starling_protocol::volunteers::Contribution;
-use starling_tests::{MODEL, Role, TestMesh, repository, until};
+use starling_tests::{MODEL, Role, TestMesh, quoted, repository, until};
 use std::path::Path;
 use std::time::Duration;
 
@@ -60,7 +60,7 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
     // SAFETY: `kill` takes numbers, and the process descends from one that this test started.
     unsafe { libc::kill(worker, libc::SIGSTOP) };
     let mut mesh = mesh.with_arguments(&["--trust-strangers"]);
-    let agent = format!("python3 {}/{agent}", repository().join("tests/python").display());
+    let agent = format!("python3 {}/{agent}", quoted(repository().join("tests/python")));
     mesh.add("client", Role::Client { agent, worker: true, slots: 32 }).await?;
     serving(&mesh, 1, 1).await?;
     kill(worker)?;

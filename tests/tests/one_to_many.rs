@@ -2,14 +2,14 @@
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use starling_tests::{MODEL, Role, TestMesh, repository, until};
+use starling_tests::{MODEL, Role, TestMesh, quoted, repository, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(60);
 
 #[tokio::test]
 async fn requests_of_an_application_are_answered_by_the_best_of_a_group_and_train_the_model() -> anyhow::Result<()> {
-    let judge = format!("python3 {}", repository().join("examples/judge.py").display());
+    let judge = format!("python3 {}", quoted(repository().join("examples/judge.py")));
     let mut mesh = TestMesh::new("one-to-many")?.with_arguments(&["--judge", &judge]);
     mesh.add("server-1", Role::Server).await?;
     let url = format!("{}/one-to-many/v1/chat/completions", mesh[0].http());

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use starling_tests::{Job, MODEL, Role, TestMesh, patience, python, python_anthropic, repository, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, patience, python, python_anthropic, quoted, repository, until};
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::Duration;
@@ -62,7 +62,7 @@ async fn run(python: &Path, script: &str, http: &str) -> anyhow::Result<()> {
 #[tokio::test]
 async fn the_example_agent_in_python_trains_a_step() -> anyhow::Result<()> {
     let python = python()?;
-    let agent = format!("{} {}", python.display(), repository().join("examples/agents/python/agent.py").display());
+    let agent = format!("{} {}", quoted(&python), quoted(repository().join("examples/agents/python/agent.py")));
     let mut mesh = TestMesh::new("python-agent")?;
     mesh.add("server-1", Role::Server).await?;
     let job = Job { sets: vec!["sums", "calculator"], groups_per_step: 2, ..Job::tiny("python-agent", 1) };

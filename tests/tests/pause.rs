@@ -1,7 +1,7 @@
 //! Volunteers take their machines back while a job trains.
 
 use anyhow::ensure;
-use starling_tests::{Job, Role, TestMesh, patience, until};
+use starling_tests::{Job, Role, TestMesh, patience, quoted, until};
 use std::time::{Duration, Instant};
 
 const LIMIT: Duration = Duration::from_secs(60);
@@ -15,7 +15,8 @@ async fn a_paused_machine_is_free_within_seconds_and_the_job_goes_on() -> anyhow
         mesh.add(server, Role::Server).await?;
     }
     for client in ["client-1", "client-2"] {
-        let agent = Role::Client { agent: format!("sh -c 'sleep 1; exec {}'", agent()?), worker: false, slots: 2 };
+        let agent =
+            Role::Client { agent: format!("sh -c 'sleep 1; exec \"$0\"' {}", agent()?), worker: false, slots: 2 };
         mesh.add(client, agent).await?;
     }
     mesh.meet().await?;
@@ -82,5 +83,5 @@ async fn a_paused_machine_is_free_within_seconds_and_the_job_goes_on() -> anyhow
 }
 
 fn agent() -> anyhow::Result<String> {
-    Ok(starling_tests::agent_binary()?.display().to_string())
+    Ok(quoted(starling_tests::agent_binary()?))
 }

@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
-use starling_tests::{Job, MODEL, Role, TestMesh, repository, starling_binary, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, quoted, repository, starling_binary, until};
 use std::path::PathBuf;
 use std::process::Command;
 use std::time::Duration;
@@ -31,7 +31,7 @@ async fn each_system_leads_and_is_killed_and_linux_opens_its_data() -> anyhow::R
         mesh.add(name, Role::Server).await?;
     }
     mesh = mesh.with_program(&[]);
-    let agent = format!("{} demo-agent --worker", starling_binary()?.display());
+    let agent = format!("{} demo-agent --worker", quoted(starling_binary()?));
     mesh.add("client", Role::Client { agent: agent.clone(), worker: true, slots: 8 }).await?;
     mesh.meet().await?;
     let job = mesh.submit(0, &Job { group_size: 8, ..Job::tiny("systems", 100_000) }).await?;

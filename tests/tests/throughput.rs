@@ -3,7 +3,7 @@
 use crate::long_episodes::metric;
 use anyhow::ensure;
 use starling_protocol::step::StepSummary;
-use starling_tests::{Job, MODEL, Role, TestMesh, repository, until};
+use starling_tests::{Job, MODEL, Role, TestMesh, quoted, repository, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(180);
@@ -23,7 +23,7 @@ async fn run(mesh: TestMesh, job: &Job, settings: &str, agent: &str) -> anyhow::
         })
         .await?;
     }
-    let agent = format!("python3 {}", repository().join("tests/python").join(agent).display());
+    let agent = format!("python3 {}", quoted(repository().join("tests/python").join(agent)));
     mesh.add("client", Role::Client { agent, worker: true, slots: 16 }).await?;
     mesh.caught_up(0, job.steps, LIMIT).await?;
     let numbers = std::fs::read_to_string(log)?.lines().map(str::parse).collect::<Result<_, _>>()?;

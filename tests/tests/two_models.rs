@@ -1,7 +1,7 @@
 //! Two models learn from the same episodes, and one of them loses its leader on the way.
 
 use anyhow::ensure;
-use starling_tests::{Role, TestMesh, python, repository, until};
+use starling_tests::{Role, TestMesh, python, quoted, repository, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -25,7 +25,7 @@ async fn an_episode_of_two_models_ends_for_both_or_for_none() -> anyhow::Result<
         std::fs::write(&file, text)?;
         mesh[0].cli_json(&["job", "submit", &file.display().to_string()]).await?;
     }
-    let agent = format!("{} {}", python()?.display(), folder.join("agent.py").display());
+    let agent = format!("{} {}", quoted(python()?), quoted(folder.join("agent.py")));
     mesh.add("client", Role::Client { agent, worker: true, slots: 4 }).await?;
     let first = reach(&mesh, [1, 1]).await?;
 

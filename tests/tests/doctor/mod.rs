@@ -12,8 +12,8 @@ use starling_bootstrap::Identity;
 use starling_bootstrap::ticket::Ticket;
 use starling_fixtures::lacks;
 use starling_tests::{
-    CliOutput, Job, Network, Role, Router, TestMesh, agent_binary, patience, repository, starling, starling_binary,
-    until,
+    CliOutput, Job, Network, Role, Router, TestMesh, agent_binary, patience, quoted, repository, starling,
+    starling_binary, until,
 };
 use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
@@ -95,7 +95,7 @@ async fn a_sound_machine_has_no_fault_before_and_while_a_node_runs() -> anyhow::
     })
     .await?;
     let file = job.write(mesh.root())?.display().to_string();
-    let agent = agent_binary()?.display().to_string();
+    let agent = quoted(agent_binary()?);
     for (i, options) in [(0, vec![file.as_str()]), (1, Vec::new()), (2, vec!["--agent", &agent])] {
         // On a busy machine, a check may run out of time and rightly say that it has not measured.
         let measured = ["", "Mbit/s on the link to", "ended a task with a reward"][i];

@@ -4,7 +4,7 @@ use super::{LIMIT, tokens_of};
 use anyhow::{Context, ensure};
 use starling_protocol::step::{StepSummary, UnusedEpisodes};
 use starling_tests::weights::write_model;
-use starling_tests::{Network, Role, TestMesh, repository, until};
+use starling_tests::{Network, Role, TestMesh, quoted, repository, until};
 use std::path::Path;
 use std::time::Duration;
 
@@ -68,7 +68,7 @@ async fn smollm2_trains_what_begins_beside_a_volunteer_with_a_fifth_of_a_core() 
     let keys = "steps = 10\ngroups_per_step = 6\ngroup_size = 8\nsampling.max_tokens = 96\ntrainer.lora.rank = 8";
     open_pool(&mut mesh, model.as_ref(), 2, keys).await?;
     let copies = copies_sent(&mesh, model.as_ref()).await?;
-    let agent = format!("python3 {}", repository().join("tests/python/explaining_agent.py").display());
+    let agent = format!("python3 {}", quoted(repository().join("tests/python/explaining_agent.py")));
     mesh.add("client", Role::Client { agent, worker: true, slots: 32 }).await?;
     let throttled = async {
         loop {

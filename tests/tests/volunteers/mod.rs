@@ -13,7 +13,7 @@ use starling_protocol::NodeId;
 use starling_protocol::step::StepSummary;
 use starling_protocol::volunteers::{Contribution, Fault};
 use starling_tests::weights::write_model;
-use starling_tests::{MODEL, Role, TestMesh, repository, until};
+use starling_tests::{MODEL, Role, TestMesh, quoted, repository, until};
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -29,7 +29,7 @@ impl Pool {
     async fn open(name: &str, volunteers: usize) -> anyhow::Result<Self> {
         let mut mesh = TestMesh::new(name)?.with_arguments(&["--trust-strangers"]);
         mesh.add("server", Role::Server).await?;
-        let agent = format!("python3 {} '{MARKER}'", repository().join("tests/python/marker_agent.py").display());
+        let agent = format!("python3 {} '{MARKER}'", quoted(repository().join("tests/python/marker_agent.py")));
         mesh.add("client", Role::Client { agent, worker: true, slots: 24 }).await?;
         let ticket = mesh[0].cli(&["ticket", "--strangers"]).await?.stdout.trim().to_owned();
         let mut honest = Vec::new();

@@ -11,7 +11,7 @@ use anyhow::{Context, ensure};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
-use starling_tests::{Network, Role, Seed, Shape, StoresReport, TestMesh, TestNode, agent_binary};
+use starling_tests::{Network, Role, Seed, Shape, StoresReport, TestMesh, TestNode, agent_binary, quoted};
 use std::cell::RefCell;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -160,7 +160,7 @@ impl Soak {
         let agent = agent_binary()?;
         let script = format!(
             "while IFS= read -r line; do sleep {AGENT_PAUSE_S}; printf '%s\\n' \"$line\"; done | {} --worker\n",
-            agent.display()
+            quoted(agent)
         );
         std::fs::write(&paced, script)?;
         paced = paced.canonicalize()?;
