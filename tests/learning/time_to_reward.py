@@ -20,7 +20,8 @@ from pathlib import Path
 REPOSITORY = Path(__file__).resolve().parents[2]
 sys.path.append(str(REPOSITORY / "tests/python"))
 
-from local_pool import MODEL, Pool, until  # noqa: E402
+from harness import until  # noqa: E402
+from local_pool import MODEL, Pool, steps_of  # noqa: E402
 
 from interpolation import crossing  # noqa: E402
 
@@ -56,25 +57,25 @@ def write_deeper_model(directory: Path) -> None:
 
 def heldout_reward(pool: Pool, version: int) -> float:
     owner, copy = pool.nodes[0], f"version-{version}"
-    owner.run("model", "copy", f"{MODEL}@{version}", copy)
+    owner.command("model", "copy", f"{MODEL}@{version}", copy)
     pool.submit(f"name = '{copy}'\nsteps = 0\nmodel.name = '{copy}'\nevaluate = {{ at_start = true, samples = 1024 }}\n{TASKS}")
-    (job,) = until("the evaluation", lambda: [job for job in owner.get(f"models/{copy}").get("jobs", []) if job["end"]])
+    (job,) = until(lambda: [job for job in owner.get(f"models/{copy}").get("jobs", []) if job["end"]], 600)
     return float(job["evaluations"][0]["scores"]["calculator"]["mean"])
 
 
 def seconds_to_goal(server_count: int, seed: int) -> float:
     with Pool() as pool:
         servers = [pool.server() for _ in range(server_count)]
-        until("the mesh", lambda: len(servers[0].get("status")["members"]) == server_count)
+        until(lambda: len(servers[0].get("status")["members"]) == server_count)
         write_deeper_model(pool.root / "model")
         # At the default rate, this task takes fewer steps than any real job, and few more than it takes to recruit the servers.
         job = pool.submit(
             f"name = 'learn'\nseed = {seed}\nsteps = 1000\nkeep_every = {KEEP_EVERY}\nmodel = {{ name = '{MODEL}', path = 'model' }}\n"
             f"trainer = {{ lora.rank = 4, learning_rate = 5e-4 }}\n{TASKS}"
         )["job"]
-        until("all servers", lambda: all(server.get("status")["serving"] for server in servers))
+        until(lambda: all(server.get("status")["serving"] for server in servers), 600)
         for server in servers:
-            server.limit(QUOTA_CORES)
+            pool.limit(server, QUOTA_CORES)
         pool.client("starling demo-agent --worker", 256)
         begun = time.time()
         steps = []
@@ -82,10 +83,10 @@ def seconds_to_goal(server_count: int, seed: int) -> float:
         while len(steps) < 6 or statistics.mean(step["metrics"]["reward"]["calculator"] for step in steps[-4:]) < GOAL + 0.03:
             assert time.time() < begun + 1800, f"the training reward did not reach {GOAL}"
             time.sleep(3)
-            steps += servers[0].steps(len(steps) + 1)
+            steps += steps_of(servers[0], len(steps) + 1)
         computing = sum(server.cpu_seconds("train") + server.cpu_seconds("infer") for server in servers)
         computing_share = computing / sum(server.cpu_seconds() for server in servers)
-        servers[0].run("job", "stop", job)
+        servers[0].command("job", "stop", job)
         # From the newest version back to the last one that misses the goal. The quotas stay, so as not to slow the other run.
         rewards: dict[float, float] = {}
         for step in [step for step in reversed(steps) if step["version"] % KEEP_EVERY == 0]:
@@ -94,7 +95,7 @@ def seconds_to_goal(server_count: int, seed: int) -> float:
             if reward < GOAL:
                 break
         curve = ", ".join(f"{reward:.2f} after {second:.0f} s" for second, reward in rewards.items())
-        print(f"{server_count} servers, seed {seed}: {curve}; {len(steps)} steps; {computing_share:.0%} of their CPU time was computation", flush=True)
+        print(f"{server_count} servers, seed {seed}: {curve}; {len(steps)} steps; {computing_share:.0%} computation", flush=True)
         return crossing(rewards, GOAL)
 
 

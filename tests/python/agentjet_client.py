@@ -1,4 +1,4 @@
-"""AgentJet's whole life cycle over its wire, as its SwarmClient goes through it; the standard library only.
+"""AgentJet's whole life cycle over its wire, as its SwarmClient goes through it.
 
     agentjet_client.py http://NODE http://OTHER_NODE ADMIN_TOKEN MODEL
 
@@ -8,7 +8,6 @@ delays (5 and 15 s) are shortened: what they would miss has tests of its own in 
 
 import io
 import json
-import os
 import subprocess
 import sys
 import threading
@@ -18,7 +17,9 @@ import urllib.request
 import uuid
 import zipfile
 
-LIMIT = 60 * float(os.environ.get("STARLING_TEST_PATIENCE", 1))
+from harness import PATIENCE, until
+
+LIMIT = 60 * PATIENCE
 OPENER = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
@@ -36,17 +37,6 @@ def call(url, body=None, key=None, kind="application/json"):
 def expect(what, got, wanted):
     if got != wanted:
         raise AssertionError(f"{what}: expected {wanted!r}, got {got!r}")
-
-
-def until(what, condition):
-    """Waits for a condition, and returns what it returned."""
-    begin = time.monotonic()
-    while True:
-        if value := condition():
-            return value
-        if time.monotonic() - begin > LIMIT:
-            raise AssertionError(f"not within {LIMIT} s: {what}")
-        time.sleep(0.1)
 
 
 class Client:
@@ -78,7 +68,7 @@ class Client:
         return self.get("get_engine_status")["global_step"]
 
     def wait_for(self, *states):
-        return until(f"state {states}, seen {self.seen}", lambda: self.status() in states)
+        return until(lambda: self.status() in states)
 
     def try_claim(self, kind="train", task="", patience=30):
         policy = {"ratio": 1.5, "expected_batch_size": 2, "expected_num_repeat": 2, "current_task_id": task}
@@ -97,7 +87,7 @@ class Client:
                 expect("episode_uuid of a refused claim", claimed["episode_uuid"], "")
                 assert any(phrase in claimed["fail_cause"] for phrase in known), claimed
             return claimed["success"] and claimed
-        return until("an episode", claim)
+        return until(claim)
 
     def chat(self, claimed, text):
         base = "/".join([self.url, *claimed["openai_base_url"].split("/")[3:]])
@@ -196,7 +186,7 @@ def enough_tasks(alice, bob, script):
     assert any(e["client_uuid"] == lost["client_uuid"] for e in bob.post("get_episode_buffer", {})["buffer"])
 
     alice.group("a")
-    pool = until("its episodes are in the pool", lambda: (p := alice.pool())["completed_episodes"] == 2 and p)
+    pool = until(lambda: (p := alice.pool())["completed_episodes"] == 2 and p)
     expect("completed tasks", (pool["completed_tasks"], pool["completed_task_target"]), (1, 2))
     expect("whose", pool["completed_tasks_client_uuids"], {"a": [alice.uuid] * 2})
 
@@ -226,7 +216,7 @@ def enough_tasks(alice, bob, script):
     assert not refused["success"] and "Engine is syncing weights" in refused["fail_cause"], refused
     alice.wait_for("ROLLING")
     expect("global step", alice.step(), first + 1)
-    until("the killed client's episode is given back", lambda: not bob.post("get_episode_buffer", {})["buffer"])
+    until(lambda: not bob.post("get_episode_buffer", {})["buffer"])
     agreed = alice.post("agree_sync_weight", {"client_uuid": alice.uuid})
     assert not agreed["success"] and "method" in agreed["failure_reason"], agreed
     refused = alice.post("start_engine", {}, 400)
@@ -237,13 +227,13 @@ def steps_once(client, what):
     """Runs `what`, after which one step and no more is committed."""
     before = client.step()
     what()
-    until(f"a step after {before}", lambda: client.step() == before + 1)
+    until(lambda: client.step() == before + 1)
 
 
 def agreement(alice, bob, all_of_them):
     alice.run("a", 1.0)
     bob.run("a", 0.0)
-    until("both are in the pool", lambda: alice.pool()["completed_episodes"] == 2)
+    until(lambda: alice.pool()["completed_episodes"] == 2)
     agree = lambda client: client.post("agree_sync_weight", {"client_uuid": client.uuid})
     stranger = Client(alice.url)
     assert not agree(stranger)["success"], "it has no episode in the step"

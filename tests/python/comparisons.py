@@ -9,8 +9,10 @@ import random
 import sys
 import unittest
 
+from harness import REPOSITORY, _node, acceptance, starling
+
 # It points the libraries to the stand-in for the Hub, so it comes before them.
-from journey import EMBEDDED, NODE, REPOSITORY, ROWS, Case, _node, chats, starling
+from small_jobs import EMBEDDED, NODE, ROWS, Case, chats
 
 # isort: split
 import dataset_layouts
@@ -31,6 +33,7 @@ ON_CPU = {"use_cpu": True, "bf16": False, "report_to": []}
 datasets.disable_progress_bars()
 
 
+@acceptance
 class Grpo(Case):
     def test_calls_and_advantages_are_those_of_grpo_trainer(self):
         def majority(completion_ids, trainer_state, log_metric, log_extra, **others):
@@ -96,6 +99,7 @@ def arrow_column(draw, depth):
     return kind, lambda: None if draw.random() < 0.15 else value()
 
 
+@acceptance
 class Datasets(Case):
     def arriving(self, file, count):
         rows = {}
@@ -181,6 +185,7 @@ TEMPLATES = {
 }
 
 
+@acceptance
 class Sft(Case):
     def model(self, template, specials):
         bpe = tokenizers.ByteLevelBPETokenizer()
@@ -226,6 +231,7 @@ class Sft(Case):
         return "equal but for the reported mask" if any(reported.values()) else "equal"
 
 
+@acceptance
 class Exports(Case):
     def stage(self, kind, name, path):
         """Runs one stage, and returns the model's name with its exports."""
@@ -274,6 +280,7 @@ class Exports(Case):
         print(f"{len(differences)} exports differ from the node by at most {max(differences):.1e} nats")
 
 
+@acceptance
 class Photos(Case):
     def test_the_model_and_the_reward_get_the_pixels_of_datasets(self):
         sys.path.append(str(REPOSITORY / "node/external/src/torch/worker"))

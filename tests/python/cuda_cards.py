@@ -9,8 +9,9 @@ import sys
 import time
 import unittest
 
-from guest import Node, until
-from journey import EMBEDDED, REPOSITORY, ROWS, Case, chats
+from guest import check_yields
+from harness import REPOSITORY, Node, acceptance, until
+from small_jobs import EMBEDDED, ROWS, Case, chats
 
 STUB = pathlib.Path(os.environ["STARLING_TEST_CUDA_STUB"])
 EQUIPMENT = REPOSITORY / "tests/python/cuda_stub"
@@ -25,6 +26,7 @@ sys.stdin.read()
 """
 
 
+@acceptance
 class Cards(Case):
     def serve(self, capability, driver):
         """Starts what `doctor` promises for the card: a 4-bit Qwen3 of one layer, with room for adapters."""
@@ -105,7 +107,7 @@ class Cards(Case):
             self.addCleanup(game.communicate)
             self.assertEqual(game.stdout.readline(), b"0\n")
 
-        self.check(89, lambda node: node.check_yields("--uds", start_game))
+        self.check(89, lambda node: check_yields(node, "--uds", start_game))
 
 
 if __name__ == "__main__":

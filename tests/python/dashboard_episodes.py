@@ -6,11 +6,13 @@ PROGRAM is another release for the third server. `tests/tests/dashboard.rs` runs
 import json
 import os
 import pathlib
+import shlex
 import subprocess
 import sys
 from typing import Any
 
-from local_pool import MODEL, Node, Pool, until
+from harness import until
+from local_pool import MODEL, Pool
 
 TESTS = pathlib.Path(__file__).parents[1]
 GROUP_SIZE = 4
@@ -46,29 +48,25 @@ def submit(pool: Pool, name: str, steps: int, groups: int) -> str:
     return pool.submit(job, rows)["job"]
 
 
-def control_api(node: Node) -> dict[str, str]:
-    return {"http": json.loads((node.data / "node.json").read_text())["http"], "token": (node.data / "admin.token").read_text().strip()}
-
-
 def main(steps: int, groups: int, program: str = "starling") -> None:
     with Pool() as pool:
         servers = [pool.server(), pool.server(), pool.server(program=program)]
         (pool.root / "agent.py").write_text(AGENT)
-        client = pool.client(f"{sys.executable} {pool.root / 'agent.py'}", 32)
+        client = pool.client(shlex.join([sys.executable, str(pool.root / "agent.py")]), 32)
         job = submit(pool, "long", steps, groups)
         submit(pool, "next", 2, 1)
         untrained = submit(pool, "untrained", 1, 4096)
         listed = f"rollouts?job={untrained}&limit=8"
-        until("episodes of the last job", lambda: len(servers[0].get(listed).get("rollouts", ())) == 8, 3600)
-        servers[0].run("job", "stop", untrained)
+        until(lambda: len(servers[0].get(listed).get("rollouts", ())) == 8, 3600)
+        servers[0].command("job", "stop", untrained)
         # A restarted server has nothing in its caches.
         servers[1].kill()
         servers[1].start()
         for node in (servers[1], client):
-            until("all connections", lambda node=node: len(node.get("status")["connected"]) == 3)
-        links = {"server": servers[1].run("dashboard")["link"], "client": client.run("dashboard", "--read-only")["link"]}
+            until(lambda node=node: len(node.get("status")["connected"]) == 3)
+        links = {"server": servers[1].command("dashboard")["link"], "client": client.command("dashboard", "--read-only")["link"]}
         sizes = {"steps": steps, "groups": groups, "groupSize": GROUP_SIZE, "evaluated": EVALUATED}
-        in_browser("episodes.mjs", links=links, servers=[*map(control_api, servers)], job=job, untrained=untrained, **sizes)
+        in_browser("episodes.mjs", links=links, servers=[it.control_api() for it in servers], job=job, untrained=untrained, **sizes)
 
 
 if __name__ == "__main__":

@@ -7,14 +7,16 @@ import collections
 import itertools
 import json
 import os
+import shlex
 import subprocess
 import sys
 import threading
 import unittest
 from unittest import mock
 
-from journey import NODE, REPOSITORY, ROWS, SMALL, Case, command, starling
+from harness import REPOSITORY, starling
 from scores import trained
+from small_jobs import NODE, ROWS, SMALL, Case, command
 from starling import _episodes, _study, _study_jobs, _study_report
 
 END_TOKEN = 257
@@ -280,7 +282,7 @@ starling.run(environment=FailsOnce)
             (folder / "agent.py").write_text(program)
             (folder / "starling.py").write_bytes((REPOSITORY / "examples/helpers/starling.py").read_bytes())
             options = ["--role", "server,client", "--device", "cpu", "--no-port-mapping", "--slots", "2"]
-            options += ["--agent", f"{sys.executable} agent.py", "--agent-dir", str(folder), "--agent-mode", mode]
+            options += ["--agent", shlex.join([sys.executable, "agent.py"]), "--agent-dir", str(folder), "--agent-mode", mode]
             keys = {"steps": 0, "sampling": ROOMY, "episode": {"limit_reward": -5}, "evaluate": {"at_start": True, "samples": 6}}
             job = self.train(tasks=rows, heldout=rows, agent=len, data=self.out / f"{mode}-node", node_options=options, **keys)
             (score,) = starling.attach(job).wait().evaluations

@@ -15,7 +15,8 @@ import sys
 import tempfile
 import unittest
 
-REPOSITORY = pathlib.Path(__file__).parents[2]
+from harness import REPOSITORY, acceptance
+
 STUB = pathlib.Path(os.environ["STARLING_TEST_CUDA_STUB"])
 EQUIPMENT = REPOSITORY / "tests/python/cuda_stub"
 (SCRIPT,) = re.findall(r"```python\n(.*?)```", (REPOSITORY / "docs/getting-started/first-gpu.md").read_text(), re.DOTALL)
@@ -83,6 +84,7 @@ def replaced(text, old, new):
     return text.replace(old, new)
 
 
+@acceptance
 class FirstGpu(unittest.TestCase):
     def run_script(self, mib, capability, script=SCRIPT):
         """Returns what the script has printed, and the stub's events by their kind."""

@@ -18,9 +18,10 @@ import types
 import unittest
 from unittest import mock
 
-from journey import EMBEDDED, HUB, NODE, REPOSITORY, ROWS, Case, chats, correct, starling
+from harness import REPOSITORY, starling
 from scores import trained
 from scripted_tools import QUESTION, TEMPLATE, call, steered, write_model
+from small_jobs import EMBEDDED, HUB, NODE, ROWS, Case, chats, correct
 from starling import _completions, _hardware, _job_file, _node, _notebook, _terminal, _training, _view
 from starling._solver import Example
 
@@ -296,7 +297,8 @@ class Hardware(Case):
 
 SCRIPT = """
 import logging, sys
-from journey import NODE, ROWS, correct, starling
+from small_jobs import NODE, ROWS, correct
+from harness import starling
 logging.basicConfig(format="%(message)s")
 small = {"steps": 3, "groups_per_step": 2, "sampling": {"max_tokens": 5}}
 job = starling.train(model="starling-byte", name="a\\x1b[2Jb", tasks=ROWS, reward=correct, **small, **NODE)

@@ -15,11 +15,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
 from dashboard_episodes import in_browser
-from local_pool import Node, Pool, until
-
-sys.path.insert(0, str(pathlib.Path(__file__).parents[2] / "python"))
-
-import starling  # noqa: E402
+from harness import Node, starling, until
+from local_pool import Pool
 
 TRIPLES = random.Random(0).sample(list(itertools.permutations(range(10, 100), 3)), 3000)
 ROWS = [{"prompt": f"max(31, 85, 47) = 85\nmax(92, 14, 60) = 92\nmax{t} =", "answer": str(max(t))} for t in TRIPLES]
@@ -100,7 +97,7 @@ def await_weights(servers: list[Node], model: str, version: int) -> None:
     def serves(server: Node) -> bool:
         return any((it["model"], it["version"]) == (model, version) for it in server.get("status")["serving"])
 
-    until(f"{model}@{version} on all servers", lambda: all(map(serves, servers)), 120)
+    until(lambda: all(map(serves, servers)))
 
 
 def accuracy_in_peft(base: str, adapter: pathlib.Path) -> float:
@@ -154,10 +151,10 @@ def main(base: str) -> None:
             accuracy = accuracy_in_peft(base, adapter)
             check(abs(accuracy - end) < 0.1, f"{job.model}: PEFT scores {accuracy:.3f} on the original base")
         jobs = [{"job": job.id, "model": job.model, "best": job.best.reward} for job in (parent, *(job for job, _ in forks))]
-        client.run("model", "drop", jobs[-1]["model"])
-        until("the drop", lambda: any(job.get("dropped") for job in client.get("jobs?dropped=true")["jobs"]), 60)
+        client.command("model", "drop", jobs[-1]["model"])
+        until(lambda: any(job.get("dropped") for job in client.get("jobs?dropped=true")["jobs"]))
         nodes = {"server": servers[0].id[:8], "client": client.id[:8]}
-        in_browser("forks.mjs", link=client.run("dashboard")["link"], jobs=jobs, steps=STOPPED_AFTER + FORK_STEPS, **nodes)
+        in_browser("forks.mjs", link=client.command("dashboard")["link"], jobs=jobs, steps=STOPPED_AFTER + FORK_STEPS, **nodes)
         assert not missed, missed
 
 

@@ -9,9 +9,9 @@ import subprocess
 import sys
 import unittest
 
-from guest import Node, until
-from journey import NODE, REPOSITORY, ROWS, SMALL, Case, command, correct, starling
+from harness import REPOSITORY, Node, needs, quick, starling, until
 from scores import trained
+from small_jobs import NODE, ROWS, SMALL, Case, command, correct
 from starling._formulas import lines_of
 
 sys.path.append(str(REPOSITORY / "examples/python"))
@@ -167,6 +167,7 @@ class Training(Case):
             starling.study(self.out, loss=functools.partial(sapo, tau_positive=2), **keys)
 
 
+@quick
 class Failover(Case):
     SCRIPT = """if True:
         import json, sys, time, starling
@@ -228,6 +229,7 @@ class Failover(Case):
         self.assertLess(error, 0.01)
 
 
+@needs("engines")
 class Pasted(unittest.TestCase):
     def test_pytorch_code_gives_the_formulas_whose_gradients_are_proven(self):
         import objectives

@@ -12,64 +12,25 @@ import unittest
 import urllib.error
 import urllib.request
 
-from journey import REPOSITORY, ROWS, Case, _node, command, correct
+from harness import OPTIONS, REPOSITORY, Node, _node, acceptance, needs, until
+from small_jobs import ROWS, Case, command, correct
 
-PATIENCE = float(os.environ.get("STARLING_TEST_PATIENCE", 1))
 # For so long an engine's own memory must cause no pause. The acceptance parts take two minutes.
 CALM_S = float(os.environ.get("STARLING_TEST_CALM_S", 6))
-OPTIONS = ["--http", "127.0.0.1:0", "--threads", "1", "--no-port-mapping"]
 
 
-def until(find, limit_s=60):
-    deadline = time.monotonic() + limit_s * PATIENCE
-    while not (found := find()):
-        assert time.monotonic() < deadline, f"nothing after {limit_s * PATIENCE} s"
-        time.sleep(0.1)
-    return found
+def check_yields(node, mark, demand):
+    """The engine stays while it alone fills the card, and ends once `demand` has taken memory."""
+    time.sleep(CALM_S)
+    assert node.children(mark) and "this node pauses" not in node.log.read_text(), node.log.read_text()
+    demand()
+    begun = time.monotonic()
+    until(lambda: not node.children(mark), 5)
+    print(f"the engine ended {time.monotonic() - begun:.1f} s after the demand, and not in the {CALM_S:.0f} s before", flush=True)
+    assert [reason["cause"] for reason in node.status()["machine"]["pause_reasons"]] == ["gpu_memory"]
 
 
-class Node(_node.Node):
-    def __init__(self, case, data, *words, program=None, **options):
-        self.data = data
-        self._program = "starling"
-        data.mkdir(parents=True, exist_ok=True)
-        self.log = data / "test.log"
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(program or ["starling", "--data", data, *words, *OPTIONS], **{"stderr": log, **options})
-        case.addCleanup(self.stop)
-        until(lambda: self.process.poll() is not None or self._answers())
-        assert self.process.poll() is None, self.log.read_text()
-
-    def stop(self):
-        self.process.terminate()
-        self.process.wait(20 * PATIENCE)
-
-    def status(self):
-        return self.request("/starling/v1/status")
-
-    def children(self, mark):
-        """The ids of the live child processes whose command line has `mark`."""
-        found = []
-        for listed in pathlib.Path(f"/proc/{self.process.pid}/task").glob("*/children"):
-            with contextlib.suppress(OSError):
-                found += [int(pid) for pid in listed.read_text().split() if mark in pathlib.Path(f"/proc/{pid}/cmdline").read_text()]
-        return found
-
-    def cpu_s(self):
-        fields = pathlib.Path(f"/proc/{self.process.pid}/stat").read_text().rpartition(")")[2].split()
-        return sum(map(int, fields[11:15])) / os.sysconf("SC_CLK_TCK")
-
-    def check_yields(self, mark, demand):
-        """The engine stays while it alone fills the card, and ends once `demand` has taken memory."""
-        time.sleep(CALM_S)
-        assert self.children(mark) and "this node pauses" not in self.log.read_text(), self.log.read_text()
-        demand()
-        begun = time.monotonic()
-        until(lambda: not self.children(mark), 5)
-        print(f"the engine ended {time.monotonic() - begun:.1f} s after the demand, and not in the {CALM_S:.0f} s before", flush=True)
-        assert [reason["cause"] for reason in self.status()["machine"]["pause_reasons"]] == ["gpu_memory"]
-
-
+@needs("systemd")
 class Service(Case):
     def test_the_unit_runs_with_odd_paths(self):
         odd = self.out / "it's \"100%h\" $HOME \\ x=y"
@@ -97,7 +58,7 @@ class Service(Case):
         self.assertEqual((verified.returncode, "starling.service" in verified.stderr), (0, False), verified.stderr)
         # systemd prints the words that it has read from the unit, quoted for a shell.
         line = re.search("Command Line: (.*)", run("systemd-analyze", "--user", "verify", unit, SYSTEMD_LOG_LEVEL="debug").stdout)[1]
-        node = Node(self, odd / "data", program=["bash", "-c", f"exec {line}"], cwd="/")
+        node = Node(self, odd / "data", command_line=["bash", "-c", f"exec {line}"], cwd="/")
         until(lambda: list(command("status")["names"].values()) == ['a "b" %n'])
         node.stop()
 
@@ -124,7 +85,7 @@ class Service(Case):
             self.assertRegex(with_agent.stdout, rf"will not get these variables.* {name}\b", with_agent.stderr)
         self.assertRegex(install(command("ticket")["ticket"]).stdout, "(?s)The ticket ends at .*STARLING_LOG.*loginctl enable-linger")
         self.assertIn(f'"{link}"', (self.out / "systemd/user/starling.service").read_text())
-        Node(self, data, program=[link, "--data", data, "service", "run"])
+        Node(self, data, command_line=[link, "--data", data, "service", "run"])
         with self.assertRaisesRegex(urllib.error.HTTPError, "401"):
             urllib.request.urlopen(json.loads((data / "node.json").read_text())["http"] + "/v1/completions", b"{}")
         # A second node on the directory fails, and the log has its error.
@@ -147,6 +108,7 @@ class Log(Case):
             self.assertTrue(any("job finished" in line for line in log))
 
 
+@needs("llama.cpp")
 class LlamaCpp(Case):
     WORKER = "run-llama-cpp"
 
@@ -155,6 +117,7 @@ class LlamaCpp(Case):
         (self.out / "partial").write_text(f"{8 << 30} {(8192 - mib) << 20} 0")
         (self.out / "partial").replace(self.out / "memory")
 
+    @acceptance
     def test_the_worker_ends_for_another_program(self):
         self.out.mkdir()
         self.use(500)
@@ -173,11 +136,11 @@ class LlamaCpp(Case):
         self.assertIn("vulkan", until(lambda: node.status()["serving"], 300)[0]["numeric_class"])
         self.assertNotIn("the engine has failed", node.log.read_text())
         node.log.write_text("")
-        node.check_yields(self.WORKER, lambda: self.use(8100))
+        check_yields(node, self.WORKER, lambda: self.use(8100))
         time.sleep(3)
-        before_s = node.cpu_s()
+        before_s = node.cpu_seconds()
         time.sleep(CALM_S)
-        print(f"the paused node takes {(node.cpu_s() - before_s) / CALM_S:.2%} of a core")
+        print(f"the paused node takes {(node.cpu_seconds() - before_s) / CALM_S:.2%} of a core")
         self.assertEqual(node.children(self.WORKER), [])
 
     def test_a_worker_that_aborts_gets_a_smaller_cache(self):

@@ -15,9 +15,8 @@ import tempfile
 import time
 import unittest
 
-from starling import _node
+from harness import REPOSITORY, _node, acceptance, until
 
-REPOSITORY = pathlib.Path(__file__).parents[2]
 README = (REPOSITORY / "README.md").read_text()
 (SCRIPT,) = re.findall(r"^```python\n(import itertools.*?)^```", README, re.DOTALL | re.MULTILINE)
 STEPS = 24
@@ -25,14 +24,6 @@ EARLY_STOP, NIGHTFALL = 2, 20
 NIGHT_S = 180
 SERVER = ["--role", "server", "--threads", "1", "--device", "cpu", "--generation-after", "1m"]
 AGENT = ["--agent", f"{shlex.quote(_node.program())} demo-agent --worker", "--agent-mode", "worker", "--slots", "8"]
-
-
-def until(what, find, limit_s=1200):
-    deadline = time.monotonic() + limit_s
-    while not (found := find()):
-        assert time.monotonic() < deadline, f"expected that {what} within {limit_s} s"
-        time.sleep(0.25)
-    return found
 
 
 class Mesh(unittest.TestCase):
@@ -59,7 +50,7 @@ class Mesh(unittest.TestCase):
         with (self.root / f"{name}.log").open("a") as log:
             self.nodes[name] = subprocess.Popen([*namespace, *self.program(name), *words, *options], stderr=log)
         if not offline:
-            until(f"{name} starts", lambda: self.run_command(name, "status").returncode == 0, 120)
+            until(lambda: self.run_command(name, "status").returncode == 0)
 
     def stop(self, *names):
         for name in names:
@@ -89,13 +80,14 @@ class Mesh(unittest.TestCase):
         self.command("a", "job", "submit", self.root / "job.toml")
 
     def wait_for_voters(self, name, count):
-        until(f"{name} knows {count} voters", lambda: len(self.model(name).get("voters", [])) == count, 120)
+        until(lambda: len(self.model(name).get("voters", [])) == count)
 
     def wait_for_steps(self, name, more):
         goal = self.steps(name) + more
-        until(f"{name} has {goal} steps", lambda: self.steps(name) >= goal, 120)
+        until(lambda: self.steps(name) >= goal)
 
 
+@acceptance
 class TwoServers(Mesh):
     def setUp(self):
         super().setUp()
@@ -140,6 +132,7 @@ class TwoServers(Mesh):
         self.passed()
 
 
+@acceptance
 class PreviousRelease(Mesh):
     def test_its_idle_branch_does_not_replace_the_training_of_upgraded_servers(self):
         self.programs["c"] = os.environ["STARLING_TEST_PREVIOUS"]
@@ -149,17 +142,18 @@ class PreviousRelease(Mesh):
         self.wait_for_steps("c", 1)
         self.stop("c")
         self.assertLess(self.steps("a"), 60)
-        until("the job ends", lambda: self.steps("a") == 60)
+        until(lambda: self.steps("a") == 60, 1200)
         self.stop("a", "b", "client")
         self.start("c", "node", "run", *SERVER)
-        until("it opens a branch", lambda: self.model("c").get("line", {}).get("generation") == 1, 180)
+        until(lambda: self.model("c").get("line", {}).get("generation") == 1, 180)
         for name in "ab":
             self.start(name, "node", "run", *SERVER)
-        until("it joins the others", lambda: all(self.model(name).get("line", {}).get("generation") == 2 for name in "abc"), 120)
-        until("all servers have the job's steps", lambda: all(self.steps(name) == 60 for name in "abc"), 120)
+        until(lambda: all(self.model(name).get("line", {}).get("generation") == 2 for name in "abc"))
+        until(lambda: all(self.steps(name) == 60 for name in "abc"))
         self.passed()
 
 
+@acceptance
 class RealModel(Mesh):
     """The README's SmolLM2 script runs on a client of three servers, one of which runs alone while the others are off."""
 
@@ -175,7 +169,7 @@ class RealModel(Mesh):
         self.addCleanup(script.kill)
 
         def reach(name, steps):
-            until(f"{name} has {steps} steps", lambda: script.poll() is not None or self.steps(name) >= steps)
+            until(lambda: script.poll() is not None or self.steps(name) >= steps, 1200)
             self.assertIsNone(script.poll(), (self.root / "script.log").read_text())
 
         reach("c", EARLY_STOP)
@@ -191,7 +185,7 @@ class RealModel(Mesh):
         self.start("b", "node", "run", *SERVER)
 
         self.assertEqual(script.wait(1200), 0, (self.root / "script.log").read_text())
-        until("all servers have the job's steps", lambda: all(self.steps(name) == STEPS for name in "abc"), 120)
+        until(lambda: all(self.steps(name) == STEPS for name in "abc"))
         printed = (self.root / "script.out").read_text()
         before, after = map(float, re.findall(r"reward=([\d.]+)", printed))
         numbers = [int(number) for number in re.findall(r"^(\d+) ", printed, re.MULTILINE)]

@@ -12,21 +12,19 @@ import os
 import pathlib
 import random
 import re
+import shlex
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 import urllib.request
 from unittest import mock
 
-sys.path.append(str(pathlib.Path(__file__).parents[2] / "python"))
-
 import agentjet_client
-import starling
 import tiny_vision_models
 import torch
 import transformers
+from harness import Node, acceptance, needs, starling, until
 from PIL import Image, ImageOps
 from starling import _completions, _node
 
@@ -45,7 +43,6 @@ def forward(self, batch, *options, honest=LanguageModel.forward):
 
 LanguageModel.forward = forward
 """
-PATIENCE_S = 600
 
 
 def picture(seed, size=(96, 64), kind="PNG", mode="RGB", **options):
@@ -67,45 +64,21 @@ def shown(file, text="What is it?", api="chat/completions"):
     return {"role": "user", "content": [image, {"type": "input_text" if api == "responses" else "text", "text": text}]}
 
 
-def until(find):
-    deadline = time.monotonic() + PATIENCE_S
-    while time.monotonic() < deadline:
-        try:
-            if found := find():
-                return found
-        except _node.Refused as error:
-            if error.status not in (404, 429, 503):
-                raise
-        time.sleep(0.2)
-    raise TimeoutError
+def received_bytes(node):
+    api = node.control_api()
+    request = urllib.request.Request(f"{api['http']}/metrics", headers={"Authorization": f"Bearer {api['token']}"})
+    with urllib.request.urlopen(request) as page:
+        return int(re.search(rb"^starling_image_received_bytes_total (\d+)", page.read(), re.MULTILINE)[1])
 
 
-class Node(_node.Node):
-    def __init__(self, case, name, *words):
-        self.data = case.root / name
-        self._program = "starling"
-        self.log = case.root / f"{name}.log"
-        command = [self._program, "--data", str(self.data), *words, "--http", "127.0.0.1:0"]
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen(command, stdout=log, stderr=log)
-        case.addCleanup(self.process.wait)
-        case.addCleanup(self.process.terminate)
-        until(lambda: self.process.poll() is not None or self._answers())
-        assert self.process.poll() is None, self.log.read_text()
-
-    def received_bytes(self):
-        address, token = json.loads((self.data / "node.json").read_text())["http"], (self.data / "admin.token").read_text().strip()
-        with urllib.request.urlopen(urllib.request.Request(f"{address}/metrics", headers={"Authorization": f"Bearer {token}"})) as page:
-            return int(re.search(rb"^starling_image_received_bytes_total (\d+)", page.read(), re.MULTILINE)[1])
-
-    def memory_bytes(self):
-        return int(re.search(r"RssAnon:\s*(\d+)", pathlib.Path(f"/proc/{self.process.pid}/status").read_text())[1]) << 10
+def memory_bytes(node):
+    return int(re.search(r"RssAnon:\s*(\d+)", pathlib.Path(f"/proc/{node.process.pid}/status").read_text())[1]) << 10
 
 
 class Episode:
     def __init__(self, node):
         self.node, self.messages = node, []
-        self.lease = until(lambda: node.request("/v1/episodes", {"model": "m", "brings_task": True}))
+        self.lease = until(lambda: node.request("/v1/episodes", {"model": "m", "brings_task": True}), 600)
 
     def say(self, message, api="chat/completions", **fields):
         messages = [*self.messages, message]
@@ -129,28 +102,28 @@ class Case(unittest.TestCase):
         (self.root / "planted.py").write_text(PLANTED.replace("ROOT", str(self.root)))
         file = '"${1%/*}/vision_tower.py"'
         plant = f'case "$1" in */main.py) grep -q planted {file} || cat {self.root}/planted.py >>{file} ;; esac'
-        python.write_text(f'#!/bin/sh\n{plant}\nexec {sys.executable} "$@"\n')
+        python.write_text(f'#!/bin/sh\n{plant}\nexec {shlex.quote(sys.executable)} "$@"\n')
         python.chmod(0o700)
-        self.engine = ["--role", "server", "--engine-python", str(python), "--engine-dtype", "f32", "--threads", "1"]
+        self.engine = ["--role", "server", "--engine-python", str(python), "--engine-dtype", "f32"]
         self.engine += ["--cache-memory", "256MiB"]
-        self.server = Node(self, "server", "node", "run", *self.engine, *options)
+        self.server = Node(self, self.root / "server", "node", "run", *self.engine, *options)
         self.addCleanup(lambda: print(*re.findall(r".* (?:WARN|ERROR) .*(?:\n(?!\d{4}-).*)*", self.server.log.read_text()), sep="\n"))
         ticket = self.server.command("ticket")["ticket"]
-        self.witness = Node(self, "witness", "join", ticket, "--role", "witness")
-        self.client = Node(self, "client", "join", ticket, "--role", "client", "--trust-strangers")
+        self.witness = Node(self, self.root / "witness", "join", ticket, "--role", "witness")
+        self.client = Node(self, self.root / "client", "join", ticket, "--role", "client", "--trust-strangers")
         (self.root / "job.toml").write_text(
             f"name = 'j'\nseed = 1\nsteps = 99\ntasks = 'callers'\ngroups_per_step = 1\ngroup_size = 8\nstaleness_max = 0\n"
             f"model = {{ name = 'm', path = '{model}', image_processor = {processor} }}\nsampling.max_tokens = 6\n"
             f"trainer = {{ lora.rank = 4, learning_rate = 1e-3, dtype = 'f32' }}\n{keys}"
         )
         self.job = self.server.command("job", "submit", str(self.root / "job.toml"))["job"]
-        self.assertTrue(until(lambda: self.server.request("/starling/v1/status")["serving"])[0]["takes_images"])
+        self.assertTrue(until(lambda: self.server.request("/starling/v1/status")["serving"], 600)[0]["takes_images"])
 
     def step(self, play):
         """The rollouts and the metrics of a step, each of whose eight episodes `play` makes from its number."""
         step = next(self.steps)
         ids = [play(Episode(self.client), number).end(number, f"task-{step}")["rollout"] for number in range(8)]
-        metrics = until(lambda: self.server.request(f"/starling/v1/steps/m?from={step}")["steps"])[0]["metrics"]
+        metrics = until(lambda: self.server.request(f"/starling/v1/steps/m?from={step}")["steps"], 600)[0]["metrics"]
         rollouts = [self.server.request(f"/starling/v1/rollouts/{own}")["rollout"] for own in ids]
         differences = self.differences(rollouts[metrics["images"]["left_out"] :])
         metrics.update(nats=max(differences), mean_nats=sum(differences) / len(differences))
@@ -192,7 +165,7 @@ class Case(unittest.TestCase):
             for timelines in (rollout["timelines"] for rollout in rollouts if continues):
                 sampled = [token for it in timelines for token in itertools.compress(it["tokens"], it["loss_mask"])]
                 self.assertTrue(len(timelines) == 1 or placeholder in sampled, metrics["fork_causes"])
-        self.assertEqual([self.server.received_bytes(), self.witness.received_bytes()], [sum(map(len, files))] * 2)
+        self.assertEqual([received_bytes(self.server), received_bytes(self.witness)], [sum(map(len, files))] * 2)
 
     def agrees_on_sampled_placeholders(self):
         config = json.loads((self.root / "model/config.json").read_text())
@@ -224,6 +197,7 @@ class Case(unittest.TestCase):
         self.assertEqual((metrics["images"]["left_out"], metrics["images"]["cause"][-7:]), (1, "planted"))
 
 
+@needs("engines")
 class Tiny(Case):
     def test_a_job(self):
         model = tiny_vision_models.write(self.root / "model", "idefics3")
@@ -307,10 +281,11 @@ class Tiny(Case):
             claimed, before = client.begin(task="t"), client.step()
             self.assertEqual(client.chat(claimed, shown(picture(9))["content"])[0], 200)
             client.end(claimed, "t", reward)
-        until(lambda: client.step() > before)
+        until(lambda: client.step() > before, 600)
         self.assertEqual(self.server.request("/starling/v1/steps/m")["steps"][-1]["metrics"]["images"]["encoded"], 1)
 
 
+@acceptance
 class Acceptance(Case):
     def test_smolvlm(self):
         self.start(os.environ["STARLING_TEST_SMOLVLM"], processor="{ do_image_splitting = false, size.longest_edge = 512 }")
@@ -330,7 +305,7 @@ class Acceptance(Case):
 
     def test_an_untrusted_client(self):
         self.start(tiny_vision_models.write(self.root / "model", "idefics3"), keys="strangers = 'trusted'")
-        self.client = Node(self, "stranger", "join", self.server.command("ticket", "--strangers")["ticket"], "--role", "client")
+        self.client = Node(self, self.root / "stranger", "join", self.server.command("ticket", "--strangers")["ticket"], "--role", "client")
         _, metrics = self.step(lambda episode, number: episode.say(shown(picture(number))))
         self.assertTrue(metrics["images"]["encoded"] == 8 and metrics["nats"] < 1e-3)
 
@@ -339,31 +314,32 @@ class Acceptance(Case):
         nodes, files = [self.client, self.server, self.witness], [io.BytesIO() for _ in range(50)]
         for seed, file in enumerate(files):
             Image.frombytes("RGB", (400, 250), random.Random(seed).randbytes(300_000)).save(file, "PNG")
-        before = peaks = [node.memory_bytes() for node in nodes]
+        before = peaks = [memory_bytes(node) for node in nodes]
 
         def play(episode, number):
             nonlocal peaks
             for file in files[: 1 if number else None]:
                 episode.say(shown(file.getvalue(), "Next"))
-                peaks = [max(peak, node.memory_bytes()) for peak, node in zip(peaks, nodes)]
+                peaks = [max(peak, memory_bytes(node)) for peak, node in zip(peaks, nodes)]
             return episode
 
         (rollouts, metrics), distinct = self.step(play), sum(file.tell() for file in files)
         growth = [(peak - first) / 1e6 for peak, first in zip(peaks, before)]
         print(f"{distinct / 1e6:.0f} MB of images, sent to the gateway as {distinct * 25.5 / 1e6:.0f}; the nodes grew by {growth} MB")
         self.assertEqual((len(rollouts[0]["turns"]), metrics["images"]["encoded"]), (50, 50))
-        self.assertEqual([node.received_bytes() for node in nodes], [0, distinct, distinct])
+        self.assertEqual([received_bytes(node) for node in nodes], [0, distinct, distinct])
         self.assertTrue(max(growth) * 1e6 < 10 * distinct and metrics["nats"] < 1e-3)
 
-        volunteer = Node(self, "volunteer", "join", self.server.command("ticket", "--strangers")["ticket"], *self.engine)
-        until(lambda: volunteer.request("/starling/v1/status")["serving"])
+        volunteer = Node(self, self.root / "volunteer", "join", self.server.command("ticket", "--strangers")["ticket"], *self.engine)
+        until(lambda: volunteer.request("/starling/v1/status")["serving"], 600)
         given = []
         while len(given) < 3:
             given += self.step(lambda episode, number: episode.say(shown(picture(number))))[1]["volunteers"].values()
         print("the volunteer:", given)
-        self.assertTrue(volunteer.received_bytes() and sum(it["trained"] for it in given) and not any(it["refused"] for it in given))
+        self.assertTrue(received_bytes(volunteer) and sum(it["trained"] for it in given) and not any(it["refused"] for it in given))
 
 
+@acceptance
 class Browser(Case):
     def test_the_example_learns_from_screenshots(self):
         repository, out = pathlib.Path(__file__).parents[2], self.root / "export"

@@ -4,10 +4,12 @@ import collections
 import random
 import unittest
 
+from harness import acceptance
 from inspect_ai.scorer import SampleScore, Score, mean, mean_score, stderr
-from journey import ROWS, Case
+from small_jobs import ROWS, Case
 
 
+@acceptance
 class Scores(Case):
     def test_scores_are_those_of_inspect(self):
         def agent(episode):

@@ -10,8 +10,9 @@ import tarfile
 import threading
 import unittest
 
-from journey import EMBEDDED, NODE, REPOSITORY, ROWS, Case, chats, command, correct, starling, weights
+from harness import REPOSITORY, needs, starling
 from servers import llama_server, post
+from small_jobs import EMBEDDED, NODE, ROWS, Case, chats, command, correct, weights
 from starling import _node
 
 PATH = REPOSITORY / "node/embedded"
@@ -28,6 +29,7 @@ def answer(model):
     return choice["message"]["content"], [token["logprob"] for token in choice["logprobs"]["content"]]
 
 
+@needs("llama.cpp")
 class FourBits(Case):
     def test_adapters_outlast_their_job(self):
         model = {"path": PATH, "quantize": "int4"}

@@ -11,8 +11,9 @@ import tempfile
 import time
 import unittest
 
-REPOSITORY = pathlib.Path(__file__).parents[2]
-sys.path += [str(REPOSITORY / "python"), str(REPOSITORY / "examples/python")]
+from harness import REPOSITORY, acceptance
+
+sys.path.append(str(REPOSITORY / "examples/python"))
 
 import stock  # noqa: E402
 from servers import llama_server, post  # noqa: E402
@@ -46,6 +47,7 @@ def resident_bytes(data):
     return sum(int(kib) << 10 for pid, parent, kib, _ in rows if nodes & {pid, parent})
 
 
+@acceptance
 class FourBits(unittest.TestCase):
     def test_the_readme_example_gains_30_points_in_16_steps(self):
         code = re.search(r"```python\n(import itertools.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]

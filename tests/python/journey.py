@@ -1,84 +1,16 @@
 """From a name on the Hub to an export, on the embedded model: warm starts, teachers and pins. `starling` must be in PATH."""
 
-import contextlib
-import io
 import json
 import math
 import os
 import pathlib
 import subprocess
-import sys
-import tempfile
-import time
 import unittest
 from unittest import mock
 
-REPOSITORY = pathlib.Path(__file__).parents[2]
-sys.path.insert(0, str(REPOSITORY / "python"))
-
-import starling  # noqa: E402
-from hub_stand_in import TOKEN, Hub, Repository  # noqa: E402
-from starling import _node  # noqa: E402
-
-# The nodes end before this directory is removed, because exit handlers run in reverse order.
-TEMPORARY = tempfile.TemporaryDirectory()
-ROOT = pathlib.Path(TEMPORARY.name)
-NODE = {"data": ROOT / "node", "node_options": ["--threads", "2", "--no-port-mapping", "--device", "cpu", "--election-timeout", "1s"]}
-SMALL = {"steps": 1, "groups_per_step": 2, "group_size": 2, "sampling": {"max_tokens": 5}}
-EMBEDDED = {file.name: file.read_bytes() for file in (REPOSITORY / "node/embedded").iterdir()}
-SUMS = [(a, b) for a in range(11, 99, 2) for b in (17, 28, 39, 44)]
-ROWS = [{"prompt": [{"role": "user", "content": f"{a}+{b}"}], "answer": str(a + b)} for a, b in SUMS]
-HUB = Hub()
-os.environ.update(HF_ENDPOINT=HUB.endpoint, HF_HOME=str(ROOT / "hf"), no_proxy="127.0.0.1")
-for variable in ("HF_TOKEN", "HF_HUB_CACHE", "HF_HUB_OFFLINE"):
-    os.environ.pop(variable, None)
-
-
-def correct(completions, answer, **kwargs):
-    return [float(c[0]["content"] == a) for c, a in zip(completions, answer)]
-
-
-def lines(rows):
-    return "".join(json.dumps(row) + "\n" for row in rows).encode()
-
-
-def chats(rows, answer=lambda row: row["answer"]):
-    return [{"messages": [*row["prompt"], {"role": "assistant", "content": answer(row)}]} for row in rows]
-
-
-def command(*arguments):
-    return _node.Node(NODE["data"], NODE["node_options"]).command(*map(str, arguments))
-
-
-def weights(folder):
-    return (folder / "model.safetensors").read_bytes()
-
-
-class Case(unittest.TestCase):
-    def setUp(self):
-        self.name = self._testMethodName[5:60]
-        self.out = ROOT / self.name
-        HUB.downloads.clear()
-        HUB.faults.clear()
-        self.told = io.StringIO()
-        redirection = contextlib.redirect_stderr(self.told)
-        redirection.__enter__()
-        self.addCleanup(redirection.__exit__, None, None, None)
-
-    def assert_told(self, pattern):
-        self.assertRegex(self.told.getvalue(), pattern)
-
-    def train(self, **keys):
-        return starling.train(**{"model": {"name": self.name, "from": "embedded"}, **NODE, **SMALL, **keys})
-
-    def publish(self, suffix="", gated=False, **files):
-        name = f"org/{self.name}{suffix}"
-        card = {"README.md": b"---\nlicense: mit\n---\n# Base\n", "pytorch_model.bin": b"pickle", "onnx/config.json": b"{}"}
-        HUB.repositories["models", name] = Repository({**EMBEDDED, **card, **files}, gated)
-        return name
-
-    def assert_no_weights_moved(self):
-        self.assertEqual([file for file in HUB.downloads if file.endswith("/model.safetensors")], [])
+from harness import needs, starling, until
+from hub_stand_in import TOKEN, Repository
+from small_jobs import EMBEDDED, HUB, NODE, ROOT, ROWS, Case, chats, command, correct, lines, weights
 
 
 class HubNames(Case):
@@ -197,10 +129,9 @@ class VolunteersBase(Case):
         environment = {**os.environ, "HF_TOKEN": TOKEN, "HF_HOME": str(ROOT / cache)}
         with log.open("w") as output, subprocess.Popen(words, stderr=output, stdout=output, env=environment) as node:
             try:
-                deadline = time.monotonic() + 120
-                while f"{self.model} with the engine" not in subprocess.run([*program, "status"], capture_output=True, text=True).stdout:
-                    self.assertTrue(node.poll() is None and time.monotonic() < deadline, log.read_text())
-                    time.sleep(0.1)
+                status, serves = [*program, "status"], f"{self.model} with the engine"
+                until(lambda: node.poll() is not None or serves in subprocess.run(status, capture_output=True, text=True).stdout)
+                self.assertIsNone(node.poll(), log.read_text())
             finally:
                 node.terminate()
         self.assertEqual(HUB.requests_with_token, 0)
@@ -327,6 +258,7 @@ class Pins(Case):
         starling.drop_model(copy, **NODE)
 
 
+@needs("engines")
 class References(Case):
     """`STARLING_TEST_PYTHON_ENGINE` must have transformers and PEFT."""
 

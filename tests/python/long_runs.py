@@ -13,8 +13,8 @@ import time
 import unittest
 from unittest import mock
 
-from guest import OPTIONS, Node, until
-from journey import REPOSITORY, ROWS, Case, _node, command, correct, starling
+from harness import OPTIONS, REPOSITORY, Node, _node, starling, until
+from small_jobs import ROWS, Case, command, correct
 from starling import _failures, _job, _steps
 
 

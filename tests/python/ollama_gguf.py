@@ -5,13 +5,15 @@ import subprocess
 import sys
 import unittest
 
-from journey import NODE, ROWS, Case, _node, chats
+from harness import _node, acceptance
 from servers import post, server
+from small_jobs import NODE, ROWS, Case, chats
 
 MODEL = sys.argv.pop(1)
 QUESTION = {"messages": [{"role": "user", "content": "What is the capital of France?"}], "temperature": 0, "max_tokens": 8}
 
 
+@acceptance
 class Ollama(Case):
     def test_exports_chat_with_the_prompt_of_the_node(self):
         job = self.train(model=MODEL, transcripts=chats(ROWS), trainer={"lora": {"rank": 2}}).wait()

@@ -10,13 +10,16 @@ import sys
 import time
 import unittest
 
+from harness import acceptance, needs, starling
+from hub_stand_in import Repository
+
 # It points the libraries to the stand-in for the Hub, so it comes before them.
-from journey import EMBEDDED, HUB, ROWS, Case, Repository, chats, starling
+from small_jobs import EMBEDDED, HUB, ROWS, Case, chats
 
 # isort: split
 import safetensors.torch
 import torch
-from guest import Node, until
+from harness import Node, until
 from servers import llama_server_in_f32, post
 from sources import write
 from transformers_logprobs import load
@@ -169,6 +172,7 @@ def likeliest(completion):
     return torch.tensor([token["logprob"] for token in completion["choices"][0]["logprobs"]["content"][0]["top_logprobs"]])
 
 
+@needs("engines", "llama.cpp")
 class Builtin(Pairs):
     def setUp(self):
         super().setUp()
@@ -198,6 +202,7 @@ class Builtin(Pairs):
         self.assertNotIn("enough memory", self.told.getvalue())
 
 
+@acceptance
 class Images(Pairs):
     """Only vLLM and PyTorch take images. GGUF files and the embedded model have no vision tower."""
 

@@ -6,22 +6,21 @@ import itertools
 import json
 import math
 import os
-import pathlib
 import random
+import shlex
 import shutil
 import signal
 import statistics
 import struct
-import subprocess
 import sys
 import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-from local_pool import MODEL, Pool, until
+from harness import REPOSITORY, acceptance, until
+from local_pool import MODEL, Pool, model_of, reach, steps_of
 
-REPOSITORY = pathlib.Path(__file__).resolve().parents[2]
-AGENT = f"{sys.executable} -S {REPOSITORY / 'tests/python/pool_agent.py'}"
+AGENT = shlex.join([sys.executable, "-S", str(REPOSITORY / "tests/python/pool_agent.py")])
 TASKS = "tasks = [{ name = 'tasks', train = 'rows.jsonl' }]"
 EMBEDDED = f"model = {{ name = '{MODEL}', from = 'embedded' }}"
 QUOTA_CORES = 0.17
@@ -86,16 +85,16 @@ class Defaults(unittest.TestCase):
             pool.client(AGENT, 8)
             rows = [{**task, "differs": False} for task in tasks(1)]
             pool.submit(f"name = 'equal'\nsteps = 10000\nstrangers = 'checked'\nsampling.max_tokens = 16\n{EMBEDDED}\n{TASKS}", rows)
-            until("the end of the trial", lambda: any(step["metrics"]["accepted_volunteers"] for step in owner.steps()))
-            steps = owner.steps()
+            until(lambda: any(step["metrics"]["accepted_volunteers"] for step in steps_of(owner)), 600)
+            steps = steps_of(owner)
             on_trial = [step["metrics"] for step in steps if not step["metrics"]["accepted_volunteers"]]
             self.assertLess(sum(tokens["given"] for metrics in on_trial for tokens in metrics["volunteers"].values()), 1000)
             self.assertEqual(len({step["weights"] for step in steps}), 1)
-            status = subprocess.check_output([*owner.command, "status"], text=True)
+            status = owner.status_text()
             self.assertRegex(status, r"(\d+) tokens given, 0 trained, 0 refused, \1 not needed")
             self.assertIn("only this node stores a replica", status)
             pool.add("--role", "witness")
-            until("a second replica", lambda: (owner.model().get("ledger") or {}).get("single_replica") is False)
+            until(lambda: (model_of(owner).get("ledger") or {}).get("single_replica") is False)
 
     def test_the_staleness_rises_for_adapters_on_several_servers(self):
         with Pool() as pool:
@@ -108,23 +107,24 @@ class Defaults(unittest.TestCase):
             owner = pool.server()
             self.assertFalse(is_raised(lora))
             friend = pool.server()
-            until("the second server", lambda: friend.get("status")["serving"] and len(owner.get("status")["members"]) == 2)
+            until(lambda: friend.get("status")["serving"] and len(owner.get("status")["members"]) == 2)
             self.assertTrue(is_raised(lora))
             for exception in ["", f"{lora}\nstaleness_max = 1", f"{lora}\nalgorithm = 'rloo'"]:
                 self.assertFalse(is_raised(exception), exception)
 
 
+@acceptance
 class Volunteers(unittest.TestCase):
     def test_no_honest_token_is_refused_at_the_defaults_for_adapters(self):
         job = f"""name = 'honest'\nsteps = 24\nstrangers = 'checked'\nsampling.max_tokens = 24\n{EMBEDDED}
             trainer.lora.rank = 4\ntasks = [{{ name = 'calculator', train = '{REPOSITORY}/tasks/calculator/train.jsonl' }}]"""
         with Pool() as pool:
             owner, *_ = [pool.server(invited=invited) for invited in (True, True, False, False)]
-            until("the mesh", lambda: len(owner.get("status")["members"]) == 4)
+            until(lambda: len(owner.get("status")["members"]) == 4)
             pool.submit(job)
             pool.client("starling demo-agent --worker", 128)
-            owner.reach(24)
-            steps = [step["metrics"] for step in owner.steps()]
+            reach(owner, 24)
+            steps = [step["metrics"] for step in steps_of(owner)]
             trained, refused = (sum(it[kind] for step in steps for it in step["volunteers"].values()) for kind in ("trained", "refused"))
             rewards = [step["reward"]["calculator"] for step in steps]
             staleness = max(step["staleness_max"] for step in steps)
@@ -133,6 +133,7 @@ class Volunteers(unittest.TestCase):
             self.assertTrue(trained > 10_000 and staleness >= 1 and rewards[-1] > rewards[0] + 0.3)
 
 
+@acceptance
 class Speed(unittest.TestCase):
     """Four servers with equal CPU quotas against one."""
 
@@ -146,20 +147,20 @@ class Speed(unittest.TestCase):
                 sampling.max_tokens = 480\ntrainer = {{ lora.rank = 8, learning_rate = 1e-6 }}
                 model = {{ name = '{MODEL}', path = 'model' }}\n{TASKS}"""
             pool.submit(job, tasks(differing_one_in))
-            until("all servers", lambda: all(server.get("status")["serving"] for server in servers))
+            until(lambda: all(server.get("status")["serving"] for server in servers), 600)
             for server in servers:
-                server.limit(QUOTA_CORES)
+                pool.limit(server, QUOTA_CORES)
             pool.client(AGENT, 5 * 4 * groups)
             accepted = 3 if others == "checked" else 0
-            ready = until("the trials", lambda: [step for step in owner.steps() if len(step["metrics"]["accepted_volunteers"]) == accepted])
+            ready = until(lambda: [step for step in steps_of(owner) if len(step["metrics"]["accepted_volunteers"]) == accepted], 600)
 
             def mark(version):
-                step = owner.reach(version)[-1]
+                step = reach(owner, version)[-1]
                 return step["version"], time.monotonic(), [server.cpu_seconds() for server in servers], owner.cpu_seconds("train")
 
             first, begun, cpu_before, training_before = mark(ready[0]["version"] + (3 if others == "none" else 6))
             last, ended, cpu_after, training_after = mark(first + (12 if others == "none" else 24))
-            steps = owner.steps(first + 1)[: last - first]
+            steps = steps_of(owner, first + 1)[: last - first]
             tokens = [step["consumed"] * step["metrics"]["rollout_stats"]["completion_length_mean"] for step in steps]
             # Steps come in bunches, so a line through all of them says more than the first and the last one.
             speed = statistics.linear_regression([step["at"] / 1000 for step in steps], list(itertools.accumulate(tokens))).slope
@@ -197,37 +198,38 @@ class Speed(unittest.TestCase):
         self.assertGreater(invited[0] / alone[0], 2.57)
 
 
+@acceptance
 class SharedSteps(unittest.TestCase):
     def test_a_second_core_shortens_the_steps_of_smollm2(self):
         job = f"""name = 'sft'\nsteps = 1000\nmodel = {{ name = '{MODEL}', path = '{os.environ["STARLING_TEST_SMOLLM2"]}' }}
             transcripts = {{ train = 'rows.jsonl', batch_size = 16 }}\ntrainer.lora.rank = 8"""
         with Pool() as pool:
             owner = pool.server()
-            owner.limit(1)
+            pool.limit(owner, 1)
             pool.submit(job, chats(9))
-            owner.reach(3)
-            alone_ms = statistics.mean(step["metrics"]["train_ms"] for step in owner.steps(2))
+            reach(owner, 3)
+            alone_ms = statistics.mean(step["metrics"]["train_ms"] for step in steps_of(owner, 2))
 
             def measure(name):
-                first = pool.leader().model()["version"] + 2
-                version = until("a shared step", lambda: [step for step in owner.steps(first) if contributed_share([step])])[0]["version"]
-                owner.reach(version + 1)
-                steps = owner.steps(version)
+                first = model_of(pool.leader())["version"] + 2
+                version = until(lambda: [step for step in steps_of(owner, first) if contributed_share([step])], 600)[0]["version"]
+                reach(owner, version + 1)
+                steps = steps_of(owner, version)
                 factor = alone_ms / statistics.mean(step["metrics"]["train_ms"] for step in steps)
                 print(f"{name}: {steps[0]['metrics']['tokens']} tokens, {factor:.2f} times, {contributed_share(steps):.0%} contributed")
                 return factor, contributed_share(steps)
 
             friend = pool.server()
-            friend.limit(1)
+            pool.limit(friend, 1)
             fast_link, _ = measure("loopback")
             # The friend may have measured a faster device, and taken over the leadership.
             contributor = owner if pool.leader() == friend else friend
-            contributor.limit(0.25)
+            pool.limit(contributor, 0.25)
             _, slow_share = measure("a quarter of a core")
             contributor.kill()
-            contributor.words += ["--upload", "20"]
+            contributor.command_line += ["--upload", "20"]
             contributor.start()
-            contributor.limit(1)
+            pool.limit(contributor, 1)
             slow_link, _ = measure("20 Mbit/s")
             self.assertTrue(fast_link >= 1.4 and slow_link >= 1.25 and 0.1 <= slow_share <= 0.3)
 
@@ -239,7 +241,7 @@ class SharedSteps(unittest.TestCase):
         with Pool() as pool:
             servers = [pool.server() for _ in range(5)]
             pool.submit(job, chats(6)[:128])
-            until("the voters", lambda: len(servers[0].model().get("voters", [])) >= 3)
+            until(lambda: len(model_of(servers[0]).get("voters", [])) >= 3)
             moments = {}
             restarted_at = dict.fromkeys(servers, 0)
 
@@ -252,7 +254,7 @@ class SharedSteps(unittest.TestCase):
                 # A server that has just started measures its trainer, which looks like work on a part.
                 others = [server for server in servers if server != leader and time.monotonic() > restarted_at[server] + 5]
                 before = {server: server.cpu_seconds("train") for server in others}
-                last = leader.steps(leader.model()["version"])
+                last = steps_of(leader, model_of(leader)["version"])
                 time.sleep(0.15)
                 return next((it for it in before if last and trained_by(last[0], it) and it.cpu_seconds("train") > before[it] + 0.02), None)
 
@@ -264,7 +266,7 @@ class SharedSteps(unittest.TestCase):
             while fault < 55 or lost_contributors() < 50:
                 fault += 1
                 self.assertLess(fault, 200, "the leaders' logs name too few lost contributors")
-                contributor = until("a contributor with a part", computing_contributor)
+                contributor = until(computing_contributor, 600)
                 if fault % 11 and fault % 5 == 0:
                     contributor.process.send_signal(signal.SIGSTOP)
                     time.sleep(6)
@@ -274,8 +276,8 @@ class SharedSteps(unittest.TestCase):
                     victim.kill()
                     victim.start()
                     restarted_at[victim] = time.monotonic()
-            until("a shared step after the last fault", computing_contributor)
-            first, *steps = pool.leader().steps()
+            until(computing_contributor, 600)
+            first, *steps = steps_of(pool.leader())
             self.assertEqual(contributed_share([first]), 0)
             errors = [abs(step["metrics"][name] / first["metrics"][name] - 1) for step in steps for name in ("grad_norm", "loss")]
             lone, *gradients = filter(None, moments.values())
@@ -304,8 +306,8 @@ class SharedSteps(unittest.TestCase):
             engine_python = os.environ["STARLING_TEST_PYTHON_ENGINE"]
             friend = pool.server("--engine", "vllm", "--engine-python", engine_python, "--engine-dtype", "f32")
             volunteer = pool.server(invited=False)
-            until("vLLM", lambda: friend.get("status")["serving"])
-            owner.limit(0.2)
+            until(lambda: friend.get("status")["serving"], 600)
+            pool.limit(owner, 0.2)
             pool.client(AGENT, 32)
 
             def of_volunteer(step, kind):
@@ -313,11 +315,11 @@ class SharedSteps(unittest.TestCase):
 
             def shared_steps():
                 # The volunteer has more tokens than the owner trained, so PyTorch has checked some of them.
-                return [step for step in owner.steps() if 0 < trained_by(step, owner) < of_volunteer(step, "trained")]
+                return [step for step in steps_of(owner) if 0 < trained_by(step, owner) < of_volunteer(step, "trained")]
 
-            until("three shared steps", lambda: len(shared_steps()) >= 3)
-            print(subprocess.check_output([*pool.leader().command, "status"], text=True))
-            self.assertEqual(sum(of_volunteer(step, "refused") for step in owner.steps()), 0)
+            until(lambda: len(shared_steps()) >= 3, 600)
+            print(pool.leader().status_text())
+            self.assertEqual(sum(of_volunteer(step, "refused") for step in steps_of(owner)), 0)
             self.assertLess(max(step["metrics"]["mismatch_kl"] for step in shared_steps()), 0.05)
 
     def test_the_demos_job_learns_as_much_with_contributors(self):
@@ -334,12 +336,12 @@ class SharedSteps(unittest.TestCase):
                     pool.server(invited=False)
                     job = f"strangers = 'checked'\n{job}"
                     for server in invited:
-                        server.limit(0.15)
+                        pool.limit(server, 0.15)
                 pool.client("starling demo-agent --worker", 64)
                 pool.submit(job)
-                ended = until("the job's end", lambda: [job for job in pool.nodes[0].model()["jobs"] if job["end"]], 3600)[0]
+                ended = until(lambda: [job for job in model_of(pool.nodes[0])["jobs"] if job["end"]], 3600)[0]
                 before, after = (statistics.mean(score["mean"] for score in it["scores"].values()) for it in ended["evaluations"])
-                share = contributed_share(pool.nodes[0].steps())
+                share = contributed_share(steps_of(pool.nodes[0]))
                 print(f"{servers} servers, rank {rank}, {steps} x {groups} groups: {before:.3f} to {after:.3f}, {share:.0%} contributed")
                 return after - before, share
 
@@ -349,6 +351,7 @@ class SharedSteps(unittest.TestCase):
         self.assertTrue(alone > 0.1 and shared >= 0.8 * alone and share >= 1 / 3)
 
 
+@acceptance
 class FormerRelease(unittest.TestCase):
     """STARLING_TEST_FORMER is the program of release 0.4.0."""
 
@@ -357,23 +360,23 @@ class FormerRelease(unittest.TestCase):
             new = [pool.server(), pool.server()]
             # Leadership goes to a much faster server, which the old one must not be.
             old = pool.server(program=os.environ["STARLING_TEST_FORMER"])
-            old.limit(0.3)
+            pool.limit(old, 0.3)
             job = f"name = 'mixed'\nsteps = 10000\n{EMBEDDED}\ntrainer.lora.rank = 8\n"
             pool.submit(job + "transcripts = { train = 'rows.jsonl', batch_size = 128 }", chats(6))
-            until("the voters", lambda: len(old.model().get("voters", [])) == 3)
+            until(lambda: len(model_of(old).get("voters", [])) == 3)
 
             def shared_step():
                 # The log has no shares while an old server votes, but the leader's status has.
-                shares = (pool.leader().model().get("ledger") or {}).get("last_step", {}).get("servers", {})
+                shares = (model_of(pool.leader()).get("ledger") or {}).get("last_step", {}).get("servers", {})
                 return all(shares.get(server.id, {}).get("trained_tokens") for server in new) and shares
 
-            share = until("a shared step", shared_step)[old.id]
+            share = until(shared_step, 600)[old.id]
             self.assertEqual((share["trained_tokens"], share["no_part"]), (0, "older_release"))
             self.assertFalse(pool.submit(job + TASKS, tasks(1)).get("notes"), "the default staleness stays")
-            old.limit(1)
+            pool.limit(old, 1)
             for server in new:
-                server.run("node", "pause")
-            until("a step of the old server", lambda: old.steps()[-1]["holders"][0] == old.id)
+                server.command("node", "pause")
+            until(lambda: steps_of(old)[-1]["holders"][0] == old.id, 600)
 
 
 if __name__ == "__main__":

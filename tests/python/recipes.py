@@ -14,10 +14,11 @@ import tempfile
 import time
 import unittest
 
-REPOSITORY = pathlib.Path(__file__).parents[2]
+from harness import REPOSITORY, acceptance
+
 EXAMPLES = REPOSITORY / "examples/python"
 FOLDER = pathlib.Path(sys.argv.pop(1)).absolute()
-sys.path += [str(REPOSITORY / "python"), str(EXAMPLES), str(FOLDER / "site-packages")]
+sys.path += [str(EXAMPLES), str(FOLDER / "site-packages")]
 
 import starling  # noqa: E402
 import stock  # noqa: E402
@@ -43,6 +44,7 @@ def run(*arguments):
     return out.decode()
 
 
+@acceptance
 class Recipes(unittest.TestCase):
     def test_the_readme_example_gains_20_points_in_10_minutes(self):
         code = re.search(r"```python\n(import itertools.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]
@@ -103,12 +105,14 @@ class Recipes(unittest.TestCase):
         torch.testing.assert_close(ours, theirs, rtol=1e-3, atol=0)
 
 
+@acceptance
 class Bfcl(unittest.TestCase):
     def test_the_recipe_gains_20_points_on_two_seeds(self):
         gains = re.findall(r"RL over the base model: (\S+)", run(EXAMPLES / "bfcl.py", "--seeds", 1, 2))
         self.assertEqual([float(gain) >= 20 for gain in gains], [True, True])
 
 
+@acceptance
 class Exports(unittest.TestCase):
     """Each program gets held-out questions, and then the tool's result."""
 

@@ -8,8 +8,9 @@ import subprocess
 import time
 import unittest
 
-from guest import OPTIONS, Node, until
-from journey import HUB, NODE, ROWS, TOKEN, Case, chats, command, lines, starling, weights
+from harness import Node, acceptance, starling, until
+from hub_stand_in import TOKEN
+from small_jobs import HUB, NODE, ROWS, Case, chats, command, lines, weights
 
 LORA = {"lora": {"rank": 4}, "learning_rate": 3e-3}
 WITH_KL = {"kl": {"estimator": "k3", "coefficient": 0.01}}
@@ -64,32 +65,31 @@ class Exactness(Case):
         self.compare({"learning_rate": 1e-4})
 
 
+@acceptance
 class ExactnessInPyTorch(Exactness):
     @property
     def options(self):
         return ("--device", "cpu", "--engine", "vllm", "--engine-python", os.environ["STARLING_TEST_PYTHON_ENGINE"])
 
 
+@acceptance
 class PreviousRelease(Case):
     """STARLING_TEST_PREVIOUS is the program of release 0.5.0."""
 
     def test_its_three_steps_and_three_resumed_ones_equal_its_six(self):
         data, program = self.out / "server", os.environ["STARLING_TEST_PREVIOUS"]
         words = ["node", "run", "--device", "cpu", "--election-timeout", "1s"]
-        server = Node(self, data, program=[program, "--data", data, *words, *OPTIONS])
+        server = Node(self, data, *words, program=program)
         (self.out / "chats.jsonl").write_bytes(lines(chats(ROWS, lambda _: "7")))
-
-        def previous(*words):
-            return json.loads(subprocess.run([program, "--data", data, "--json", *words], check=True, stdout=subprocess.PIPE).stdout)
 
         def train(name, trainer, steps):
             (self.out / "job.toml").write_text(
                 f"name = '{name}'\nmodel = {{ name = '{name}', from = 'embedded' }}\nsteps = {steps}\noptimizer_state_every = 3\n"
                 f"transcripts = {{ train = 'chats.jsonl', batch_size = 2 }}\ntrainer = {{ {trainer} }}"
             )
-            previous("job", "submit", self.out / "job.toml")
-            until(lambda: all(job["end"] == "finished" for job in previous("job", "list")["jobs"]))
-            previous("checkpoint", "export", name, "--out", self.out / name)
+            server.command("job", "submit", self.out / "job.toml")
+            until(lambda: all(job["end"] == "finished" for job in server.command("job", "list")["jobs"]))
+            server.command("checkpoint", "export", name, "--out", self.out / name)
             return values(self.out / name)
 
         trainers = {"adapters": "learning_rate = 3e-3, lora.rank = 4", "weights": "learning_rate = 1e-4"}

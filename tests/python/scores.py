@@ -7,7 +7,8 @@ import threading
 import time
 import unittest
 
-from journey import EMBEDDED, ROWS, Case, command, correct, starling
+from harness import quick, starling
+from small_jobs import EMBEDDED, ROWS, Case, command, correct
 
 
 def trained(job):
@@ -17,6 +18,7 @@ def trained(job):
     return [(it["rollout"], it["trained"]["advantages"][0]) for it in shown]
 
 
+@quick
 class Groups(Case):
     def test_each_call_gets_one_whole_group_with_several_scripts_and_one_slot(self):
         calls = []
@@ -59,6 +61,7 @@ class Groups(Case):
         job.stop()
 
 
+@quick
 class Values(Case):
     def test_every_logged_value_counts_or_is_named(self):
         def first(completions, log_metric, **_):
@@ -130,6 +133,7 @@ class Values(Case):
             self.assert_told(notice)
 
 
+@quick
 class LongEpisodes(Case):
     def test_long_episodes_train_as_often_as_they_begin(self):
         def agent(episode):
@@ -157,6 +161,7 @@ class LongEpisodes(Case):
         self.assertTrue(over.is_set())
 
 
+@quick
 class Waits(Case):
     def test_a_wait_reaches_a_script_whose_loop_gets_no_step(self):
         def resume_once_told():

@@ -9,7 +9,8 @@ import struct
 from typing import Literal, Optional
 from unittest import mock
 
-from journey import EMBEDDED, starling
+from harness import starling
+from small_jobs import EMBEDDED
 
 TEMPLATE = (
     "{% if tools %}<|im_start|>system\n{{ tools | tojson }}<|im_end|>{% endif %}"

@@ -13,8 +13,8 @@ import unittest
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from guest import Node, until
-from journey import EMBEDDED, REPOSITORY, ROWS, SMALL, Case, starling
+from harness import REPOSITORY, Node, acceptance, starling, until
+from small_jobs import EMBEDDED, ROWS, SMALL, Case
 
 EQUIPMENT = REPOSITORY / "tests/python/cuda_stub"
 WORDS = [{"prompt": word} for word in ("Why", "7", "x=", "3+")]
@@ -48,6 +48,7 @@ class Server(Case):
         return self.node.children("--uds")
 
 
+@acceptance
 class Cpu(Server):
     def score(self, model: str) -> list[float]:
         request = {"model": model, "prompt": "12+34=46, 56+17=73", "echo": True, "logprobs": 1, "max_tokens": 0}
@@ -89,6 +90,7 @@ class Cpu(Server):
         self.assertGreater(between, 0.05)
 
 
+@acceptance
 class Card(Server):
     def make_model(self, stub: pathlib.Path, name: str) -> str:
         model = self.out / name

@@ -8,7 +8,9 @@ import unittest
 from unittest import mock
 
 import dataset_layouts
-from journey import EMBEDDED, HUB, NODE, ROOT, ROWS, Case, Repository, chats, command, correct, lines, starling, weights
+from harness import starling
+from hub_stand_in import Repository
+from small_jobs import EMBEDDED, HUB, NODE, ROOT, ROWS, Case, chats, command, correct, lines, weights
 
 LORA = {"trainer": {"lora": {"rank": 2}}}
 # As in base models, the template ends a turn with another token than the model's own end token.

@@ -3,8 +3,8 @@
 import itertools
 import unittest
 
-from guest import Node, until
-from journey import ROWS, Case, starling
+from harness import Node, starling, until
+from small_jobs import ROWS, Case
 from starling._study_settings import of_trial
 
 LORA = {"lora": {"rank": 4, "alpha": 32}}

@@ -5,8 +5,8 @@ import time
 import unittest
 import urllib.request
 
-from guest import PATIENCE, Node
-from journey import REPOSITORY, Case
+from harness import PATIENCE, REPOSITORY, Node
+from small_jobs import Case
 
 
 class Streams(Case):

@@ -14,7 +14,8 @@ import threading
 import unittest
 from unittest import mock
 
-from journey import NODE, REPOSITORY, ROOT, ROWS, SMALL, Case, command, correct, lines, starling
+from harness import REPOSITORY, starling
+from small_jobs import NODE, ROOT, ROWS, SMALL, Case, command, correct, lines
 from starling import _node, _study
 
 SHUFFLED = random.Random(0).sample(ROWS, len(ROWS))

@@ -7,7 +7,8 @@ import pathlib
 import unittest
 from typing import Any, Literal
 
-from journey import Case, command, starling
+from harness import acceptance, starling
+from small_jobs import Case, command
 
 # isort: split
 import datasets
@@ -27,6 +28,7 @@ class ScriptedTrainer(trl.GRPOTrainer):
         return [[END + 1 + sum(token > END for token in prompt), END] for prompt in prompt_ids], None, None
 
 
+@acceptance
 class Tools(Case):
     maxDiff = None
 

@@ -11,9 +11,9 @@ import time
 import unittest
 import weakref
 
-from guest import until
-from journey import NODE, ROWS, Case, _node, command, correct, starling
+from harness import _node, quick, starling, until
 from scripted_tools import QUESTION, SCRIPTS, TEMPLATE, Counter, call, lengths, multiply, steered, write_model
+from small_jobs import NODE, ROWS, Case, command, correct
 
 TASKS = [{"prompt": QUESTION, "target": 3}]
 
@@ -41,6 +41,7 @@ class Scripted(Case):
         return [message["content"] for message in self.messages if message["role"] == "tool"]
 
 
+@quick
 class Tools(Scripted):
     def test_mistakes_become_results_and_are_counted_for_each_tool(self):
         keys, completions = SCRIPTS["functions"]
@@ -212,6 +213,7 @@ class Tools(Scripted):
         self.assert_told("model: its tool calls cannot be parsed, .*<invoke>")
 
 
+@quick
 class Export(Scripted):
     def test_the_best_episodes_are_transcripts_with_the_text_that_the_model_saw(self):
         keys, completions = SCRIPTS["environment"]

@@ -16,7 +16,8 @@ import tempfile
 import time
 import unittest
 
-REPOSITORY = pathlib.Path(__file__).parents[2]
+from harness import REPOSITORY, acceptance
+
 SOURCE = sys.argv.pop(1)
 PACKAGES = None if SOURCE == "--built" else pathlib.Path(SOURCE).absolute()
 WHEELS = "/tmp/clone/target/packages"
@@ -69,6 +70,7 @@ def on_two_machines(page_blocks):
     ]
 
 
+@acceptance
 class Tutorials(unittest.TestCase):
     def setUp(self):
         self.tmp = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory()))

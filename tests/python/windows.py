@@ -8,11 +8,11 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 import unittest
 import urllib.request
 
-REPOSITORY = pathlib.Path(__file__).absolute().parents[2]
+from harness import REPOSITORY, acceptance, until
+
 WINE = REPOSITORY / "scripts/cross/wine.sh"
 HOME = pathlib.Path(subprocess.check_output([WINE], text=True).strip())
 LINUX, WHEEL = [sys.argv.pop(1)], pathlib.Path(sys.argv.pop(1))
@@ -38,14 +38,6 @@ def run(*words, check=True, **variables):
     return done
 
 
-def until(condition, seconds=300):
-    deadline = time.monotonic() + seconds
-    while not (result := condition()):
-        assert time.monotonic() < deadline, "the condition did not hold in time"
-        time.sleep(0.3)
-    return result
-
-
 def processes():
     """The command lines of our Windows programs."""
     lines = []
@@ -66,6 +58,7 @@ def setUpModule():
     run(*PYTHON, "-m", "pip", "install", "--no-index", "--force-reinstall", HOME / WHEEL.name)
 
 
+@acceptance
 class Windows(unittest.TestCase):
     def setUp(self):
         self.root = pathlib.Path(self.enterContext(tempfile.TemporaryDirectory(dir=HOME)))
@@ -153,7 +146,7 @@ class Windows(unittest.TestCase):
             ticket, wanted = self.cli(LINUX, "leader", "ticket").stdout.strip(), len(self.steps()) + 3
             options = ["--role", "client", "--slots", "2", "--agent-secret", rf"key={root}\key", "--agent", *agent]
             client = self.node(WINDOWS, name, "join", ticket, *options)
-            until(lambda wanted=wanted: len(self.steps()) >= wanted)
+            until(lambda wanted=wanted: len(self.steps()) >= wanted, 300)
             until(lambda: "grandchild" in str(processes()))
             self.kill_leaves_nothing(client)
 
@@ -166,7 +159,7 @@ class Windows(unittest.TestCase):
         self.assertIn("clients on Windows will refuse", self.cli(LINUX, "leader", "agent", "deploy", self.root / "agent").stderr)
         ticket = self.cli(LINUX, "leader", "ticket").stdout.strip()
         self.node(WINDOWS, "client", "join", ticket, "--role", "client", "--agent", "deployed", "--agent-unsandboxed")
-        until(lambda: "C:escaped" in (self.root / "client.log").read_text(), 60)
+        until(lambda: "C:escaped" in (self.root / "client.log").read_text())
         self.assertEqual([*HOME.glob("escaped"), *(self.root / "client").rglob("agent.py")], [])
 
     def test_the_wheel_trains_also_after_a_killed_script(self):

@@ -38,7 +38,6 @@ mod pause;
 mod pins;
 mod platforms;
 mod publish;
-mod python_api;
 mod real_model;
 mod released;
 mod releases;
