@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # acceptance.sh [--status | --suite SUITE... | PART...]: the tests that take too long for every change. Without arguments it
-# runs all suites. A suite leaves out the parts that have passed for this release, so it goes on where it stopped. A part
-# that is named runs in any case.
+# runs all suites. A suite leaves out the parts that have passed for this release, so it goes on where it stopped, and it takes
+# fewer seeds and steps. A part that is named runs in any case, and at its full size.
 set -euo pipefail
 cd "$(dirname "$0")/.."
 target="${CARGO_TARGET_DIR:-target}"
@@ -21,9 +21,15 @@ parts_of() {
     by_name) echo learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up former_release previous_release ;;
   esac
 }
-# The last run of each part: its name, the release, the commit, the result and the minutes.
+# The last run of each part: its name, the release, the commit, the result, the minutes and the size.
 record=tests/acceptance.tsv
 release="$(sed -n 's/^version = "\(.*\)"/\1/p' Cargo.toml | head -n 1)"
+
+size=full
+# sized FULL REDUCED: prints the number that fits this run's size.
+sized() { if [ $size = full ]; then echo "$1"; else echo "$2"; fi; }
+# with_seeds NUMBER COMMAND...: in a suite, the simulator's tests stop after so many seeds.
+with_seeds() { if [ $size = full ]; then "${@:2}"; else SIM_LAST_SEED="$1" "${@:2}"; fi; }
 
 # The end-to-end tests of a module that `make test-all` leaves out.
 ignored() {
@@ -32,7 +38,7 @@ ignored() {
 
 slow() { scripts/test_rest.sh --slow; }
 conformance() { scripts/conformance.sh; }
-environments() { scripts/environments.sh; }
+environments() { STARLING_TEST_STEPS="$(sized 10 2)" scripts/environments.sh; }
 notebook() {
   local venv="$target/venv-notebook"
   environment "$venv" tests/python/requirements-notebook.txt || return
@@ -181,7 +187,10 @@ browser() {
 }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
 homes() { ignored homes; }
-internet() { debian_packages nginx-light tinyproxy-bin && ignored_anywhere internet --test-threads=1 --skip previous_release; }
+internet() {
+  debian_packages nginx-light tinyproxy-bin &&
+    STARLING_TEST_MINUTES="$(sized 15 4)" ignored_anywhere internet --test-threads=1 --skip previous_release
+}
 # The tests that call `check_timing`, and those that measure nothing but times.
 timing() {
   STARLING_TEST_TIMING=1 cargo test --release --locked --workspace --test integration -- --include-ignored --test-threads=1 \
@@ -191,13 +200,14 @@ timing() {
 pool_tests() { PATH="$target/release:$PATH" python3 tests/python/pools.py "$@"; }
 shared_steps() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored shared_steps &&
-    STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" pool_tests SharedSteps
+    STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" \
+      STARLING_TEST_FAULTS="$(sized 55 11)" pool_tests SharedSteps
 }
 real_pools() { pool_tests Speed; }
 # It needs STARLING_TEST_FORMER, the program of release 0.4.0.
 former_release() { pool_tests FormerRelease; }
 large_tasks() { ignored large_tasks; }
-stalls() { for _ in {1..20}; do ignored stalls || return; done; }
+stalls() { for _ in $(seq "$(sized 20 2)"); do ignored stalls || return; done; }
 home_machines() {
   local venv="$target/venv-wheel"
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && make packages && python3 -m venv "$venv" || return
@@ -221,10 +231,10 @@ volunteers() {
   STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" cargo test --release --locked --workspace --test integration \
     -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that && pool_tests Volunteers
 }
-simulation() { "$target/release/starling" sim --seeds 1..200; }
+simulation() { "$target/release/starling" sim --seeds "1..$(sized 200 40)"; }
 ignored_anywhere() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::" "${@:2}"; }
-seeds() { ignored_anywhere library && ignored_anywhere home_machines; }
-pools() { ignored_anywhere pool; }
+seeds() { with_seeds 5 ignored_anywhere library && with_seeds 3 ignored_anywhere home_machines; }
+pools() { with_seeds 10 ignored_anywhere pool; }
 speed_up() { ignored_anywhere speed_up; }
 # A build of its own, so that no other program has the bugs.
 planted() {
@@ -253,7 +263,7 @@ refuse() {
 if [ "${1:-}" = --status ]; then
   for suite in "${suites[@]}" by_name; do
     for part in $(parts_of "$suite"); do
-      last="$(awk -v part="$part" '$1 == part { print $4 " for " $2 " at " $3 ($5 == "" ? "" : " in " $5 " min") }' "$record")"
+      last="$(awk -v part="$part" '$1 == part { print $4 " for " $2 " at " $3 ($5 == "" ? "" : " in " $5 " min, at " $6 " size") }' "$record")"
       printf '%-10s %-18s %s\n' "$suite" "$part" "${last:-no run on record}"
     done
   done
@@ -262,6 +272,7 @@ fi
 [ $# -gt 0 ] || set -- --suite "${suites[@]}"
 parts=()
 if [ "$1" = --suite ]; then
+  size=reduced
   for suite in "${@:2}"; do
     [[ " ${suites[*]} " == *" $suite "* ]] || refuse "${suites[*]}" "$suite"
     for part in $(parts_of "$suite"); do
@@ -281,7 +292,7 @@ for part in "${parts[@]}"; do
   commit="$(git rev-parse --short=8 HEAD)" result=passed
   [ -z "$(git status --porcelain -- . ":!$record" :!simulations/tests/planted.sha256)" ] || commit+=+changes
   "$part" || { failed+=("$part") && result=failed; }
-  row="$(printf '%s\t' "$part" "$release" "$commit" "$result")$(((SECONDS + 59) / 60))"
+  row="$(printf '%s\t' "$part" "$release" "$commit" "$result" $(((SECONDS + 59) / 60)))$size"
   { grep -vw "^$part" "$record" || true; echo "$row"; } | sort -o "$record"
   echo "acceptance: $part took $((SECONDS / 60)) min $((SECONDS % 60)) s"
 done

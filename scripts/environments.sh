@@ -21,7 +21,7 @@ for name in "${names[@]}"; do
   try=(python3 examples/environments/try.py)
   # Harbor needs Python 3.12, which the engines' environment has.
   [ "$name" != harbor ] || try=("$(scripts/engine_cpu.sh)" examples/environments/try.py --sandbox)
-  "${try[@]}" "$name" --steps 10 --model "$target/models/SmolLM2-135M-Instruct" --out "$out/$name" \
+  "${try[@]}" "$name" --steps "${STARLING_TEST_STEPS:-10}" --model "$target/models/SmolLM2-135M-Instruct" --out "$out/$name" \
     --starling "$target/release/starling" --installed "$target/environments" || failed=1
   rm -rf "${out:?}/$name"
 done

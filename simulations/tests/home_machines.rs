@@ -1,5 +1,6 @@
 //! Home machines that are switched off, sleep and return: no training is lost, and little time is.
 
+use crate::seeds;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_protocol::{Lineage, PolicyVersion};
@@ -12,12 +13,6 @@ use std::sync::Arc;
 /// Few and slow episodes keep long runs cheap. A step takes about three seconds, however many servers run.
 const SMALL_JOB: &str = "job.groups_per_step = 1\njob.group_size = 2\njob.agent_hang = 0\njob.weights_kib = 1\n\
     device.default.train_ms = 3000\nconverge_s = 90";
-
-/// `HOMES_FIRST_SEED` and `HOMES_SEEDS` set the first and the last seed.
-fn seeds(last: u64) -> std::ops::RangeInclusive<u64> {
-    let read = |name, default| std::env::var(name).map_or(default, |seed| seed.parse().expect("a seed"));
-    read("HOMES_FIRST_SEED", 1)..=read("HOMES_SEEDS", last)
-}
 
 fn simulate((servers, clients): (u32, u32), settings: &str, faults: &[&str], seed: u64) -> Outcome {
     let faults: Vec<String> = faults.iter().map(|fault| format!("{{ {fault} }}")).collect();

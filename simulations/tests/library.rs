@@ -1,5 +1,6 @@
 //! The library under fixed seeds: every promise holds, and every run replays.
 
+use crate::seeds;
 use starling_protocol::PolicyVersion;
 use starling_simulations::event::Event;
 use starling_simulations::scenario::{FaultKind, library, parse};
@@ -80,7 +81,7 @@ fn every_small_scenario_with_partitions_or_crashes_holds_on_fifty_seeds() {
     scenarios.retain(|s| {
         s.node_names().len() < 20 && (s.draws_faults || s.faults.iter().any(|fault| cuts_or_kills(&fault.kind)))
     });
-    let plan: Vec<_> = (1..=50).flat_map(|seed| scenarios.iter().map(move |s| (s.clone(), seed))).collect();
+    let plan: Vec<_> = seeds(50).flat_map(|seed| scenarios.iter().map(move |s| (s.clone(), seed))).collect();
     let broken = run_all(&plan, 2, |_| true)
         .into_iter()
         .filter_map(|o| Some(format!("{} {}: {:?}", o.scenario, o.seed, o.violations.first()?)));
@@ -117,7 +118,7 @@ fn islands_commit_within_ten_seconds_of_healing() {
 #[test]
 #[ignore = "takes a minute: `make acceptance` runs it"]
 fn islands_commit_within_ten_seconds_of_healing_on_fifty_seeds() {
-    let longest = longest_wait_after_healing(1..=50);
+    let longest = longest_wait_after_healing(seeds(50));
     eprintln!("the longest wait is {longest:.1?}");
     assert!(longest <= Duration::from_secs(10));
 }

@@ -7,3 +7,9 @@ mod pool;
 mod regressions;
 mod speed_up;
 mod strangers;
+
+/// The seeds from 1 to `last`, unless `SIM_FIRST_SEED` or `SIM_LAST_SEED` names another end.
+fn seeds(last: u64) -> std::ops::RangeInclusive<u64> {
+    let read = |name, default| std::env::var(name).map_or(default, |seed| seed.parse().expect("a seed"));
+    read("SIM_FIRST_SEED", 1)..=read("SIM_LAST_SEED", last)
+}

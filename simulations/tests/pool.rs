@@ -1,5 +1,6 @@
 //! Volunteers make a job faster, and what begins, trains.
 
+use crate::seeds;
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_simulations::event::{Event, NodeIx};
@@ -73,9 +74,9 @@ fn shared_steps_have_every_part_once() {
 #[test]
 #[ignore = "takes minutes: `make acceptance` runs it"]
 fn shared_steps_have_every_part_once_on_many_seeds() {
-    let steps = shared_steps_with_crashes(1..=300);
+    let steps = shared_steps_with_crashes(seeds(300));
     eprintln!("{steps} steps were shared");
-    assert!(steps >= 900);
+    assert!(steps >= 3 * seeds(300).count());
 }
 
 #[test]
@@ -249,7 +250,7 @@ fn neither_one_more_volunteer_nor_two_instant_liars_slow_a_random_pool() {
         eprintln!("{speeds:.2?}: {ratios:.2?}");
         ratios
     };
-    let worst = (1..=30).flat_map(ratios).fold(0.0, f64::max);
+    let worst = seeds(30).flat_map(ratios).fold(0.0, f64::max);
     assert!(worst <= 1.1, "a step takes {worst:.2} times as long");
 }
 

@@ -24,6 +24,8 @@ AGENT = shlex.join([sys.executable, "-S", str(REPOSITORY / "tests/python/pool_ag
 TASKS = "tasks = [{ name = 'tasks', train = 'rows.jsonl' }]"
 EMBEDDED = f"model = {{ name = '{MODEL}', from = 'embedded' }}"
 QUOTA_CORES = 0.17
+# Every eleventh fault kills the leader.
+FAULTS = int(os.environ.get("STARLING_TEST_FAULTS", 55))
 
 
 def tasks(differing_one_in):
@@ -263,7 +265,7 @@ class SharedSteps(unittest.TestCase):
 
             # A fault may just miss its server's parts, so only those count that the leader has noticed.
             fault = 0
-            while fault < 55 or lost_contributors() < 50:
+            while fault < FAULTS or lost_contributors() < FAULTS - FAULTS // 11:
                 fault += 1
                 self.assertLess(fault, 200, "the leaders' logs name too few lost contributors")
                 contributor = until(computing_contributor, 600)
