@@ -23,6 +23,8 @@ export RUSTC_WRAPPER="$PWD/scripts/unoptimized_tests.sh"
 # Deadlines are there to end a test that hangs, not to measure this machine, so they are three times the usual.
 export STARLING_TEST_PATIENCE="${STARLING_TEST_PATIENCE:-3}"
 export STARLING_TEST_SKIPPED="$target/skipped-tests.tsv"
+# Without a desktop session, Mesa's layer that picks a GPU prints an error about XDG_RUNTIME_DIR at every start of Vulkan.
+export NODEVICE_SELECT=1
 # The tests start Python agents by the hundred, and a shim of pyenv or asdf nearly doubles the time of each start.
 if [[ "$(command -v python3)" == */shims/* ]] && python="$(python3 -c 'import sys; print(sys.executable)')"; then
   PATH="$(dirname "$python"):$PATH"
