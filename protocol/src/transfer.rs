@@ -26,6 +26,9 @@ const OVERDUE_MIN: Duration = Duration::from_millis(50);
 /// Limit of a request before the first chunk came: [`PER_SOURCE_START`] of them at 0.6 Mbit/s, which is about half
 /// of what Cubic reaches with 1 % loss at 150 ms.
 const LIMIT_START: Duration = Duration::from_secs(60);
+/// The same for a transfer of at most [`FEW_CHUNKS`]. It needs half the time, and a step may be waiting for it.
+const LIMIT_START_FEW: Duration = Duration::from_secs(30);
+const FEW_CHUNKS: usize = PER_SOURCE_START / 2;
 /// Limits of a request later: so many times as long as a chunk typically takes, within these bounds.
 const LIMIT_PER_TYPICAL: u32 = 8;
 const LIMIT_MIN: Duration = Duration::from_secs(10);
@@ -168,7 +171,13 @@ impl Transfer {
     /// Time after which a request that is made now has failed.
     #[must_use]
     pub fn limit(&self) -> Duration {
-        if self.measured { (self.typical * LIMIT_PER_TYPICAL).clamp(LIMIT_MIN, LIMIT_MAX) } else { LIMIT_START }
+        if self.measured {
+            (self.typical * LIMIT_PER_TYPICAL).clamp(LIMIT_MIN, LIMIT_MAX)
+        } else if self.wanted.len() <= FEW_CHUNKS {
+            LIMIT_START_FEW
+        } else {
+            LIMIT_START
+        }
     }
 
     /// When one more source is asked for a chunk. All that were asked may be behind a partition, but the cause may also
@@ -351,6 +360,12 @@ mod tests {
             t.handle(node, chunk, Outcome::Came { after: Duration::from_secs(6) });
         }
         assert_eq!(t.limit(), Duration::from_secs(48));
+    }
+
+    #[test]
+    fn a_small_transfer_gives_up_on_a_silent_source_sooner() {
+        let first_limit = |count| Transfer::new(chunks(count), [n(1)]).limit().as_secs();
+        assert_eq!([1, 2, 3, 4].map(first_limit), [30, 30, 60, 60]);
     }
 
     #[test]
