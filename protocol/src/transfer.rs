@@ -23,12 +23,9 @@ const SLOW: Duration = Duration::from_secs(1);
 const TYPICAL_START: Duration = Duration::from_millis(500);
 /// A second source is asked after twice the typical time of a chunk, and not before this.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
-/// Limit of a request before the first chunk came: [`PER_SOURCE_START`] of them at 0.6 Mbit/s, which is about half
-/// of what Cubic reaches with 1 % loss at 150 ms.
-const LIMIT_START: Duration = Duration::from_secs(60);
-/// The same for a transfer of at most [`FEW_CHUNKS`]. It needs half the time, and a step may be waiting for it.
-const LIMIT_START_FEW: Duration = Duration::from_secs(30);
-const FEW_CHUNKS: usize = PER_SOURCE_START / 2;
+/// Before the first chunk came, a request gets this time for each chunk that shares the link with it. That is a rate of
+/// 0.6 Mbit/s, about half of what Cubic reaches with 1 % loss at 150 ms.
+const LIMIT_START_PER_CHUNK: Duration = Duration::from_secs(15);
 /// Limits of a request later: so many times as long as a chunk typically takes, within these bounds.
 const LIMIT_PER_TYPICAL: u32 = 8;
 const LIMIT_MIN: Duration = Duration::from_secs(10);
@@ -172,12 +169,11 @@ impl Transfer {
     #[must_use]
     pub fn limit(&self) -> Duration {
         if self.measured {
-            (self.typical * LIMIT_PER_TYPICAL).clamp(LIMIT_MIN, LIMIT_MAX)
-        } else if self.wanted.len() <= FEW_CHUNKS {
-            LIMIT_START_FEW
-        } else {
-            LIMIT_START
+            return (self.typical * LIMIT_PER_TYPICAL).clamp(LIMIT_MIN, LIMIT_MAX);
         }
+        // Even a single chunk may share the link with another transfer.
+        let sharing = self.wanted.len().clamp(2, PER_SOURCE_START);
+        LIMIT_START_PER_CHUNK * u32::try_from(sharing).unwrap_or(u32::MAX)
     }
 
     /// When one more source is asked for a chunk. All that were asked may be behind a partition, but the cause may also
@@ -351,7 +347,7 @@ mod tests {
     #[test]
     fn limits_follow_the_time_that_chunks_take() {
         let mut t = Transfer::new(chunks(30), [n(1)]);
-        assert_eq!(t.limit(), LIMIT_START);
+        assert_eq!(t.limit(), Duration::from_secs(60));
         let asked = due(&mut t);
         t.handle(n(1), asked[0].1, FAST);
         assert_eq!(t.limit(), LIMIT_MIN);
@@ -365,7 +361,7 @@ mod tests {
     #[test]
     fn a_small_transfer_gives_up_on_a_silent_source_sooner() {
         let first_limit = |count| Transfer::new(chunks(count), [n(1)]).limit().as_secs();
-        assert_eq!([1, 2, 3, 4].map(first_limit), [30, 30, 60, 60]);
+        assert_eq!([1, 2, 3, 4].map(first_limit), [30, 30, 45, 60]);
     }
 
     #[test]
