@@ -11,5 +11,7 @@ mod strangers;
 /// The seeds from 1 to `last`, unless `SIM_FIRST_SEED` or `SIM_LAST_SEED` names another end.
 fn seeds(last: u64) -> std::ops::RangeInclusive<u64> {
     let read = |name, default| std::env::var(name).map_or(default, |seed| seed.parse().expect("a seed"));
-    read("SIM_FIRST_SEED", 1)..=read("SIM_LAST_SEED", last)
+    let seeds = read("SIM_FIRST_SEED", 1)..=read("SIM_LAST_SEED", last);
+    assert!(!seeds.is_empty(), "expected at least one seed from SIM_FIRST_SEED to SIM_LAST_SEED, got {seeds:?}");
+    seeds
 }
