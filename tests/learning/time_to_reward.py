@@ -79,8 +79,8 @@ def seconds_to_goal(server_count: int, seed: int) -> float:
         pool.client("starling demo-agent --worker", 256)
         begun = time.time()
         steps = []
-        # The margin lets the last kept version pass the goal too.
-        while len(steps) < 6 or statistics.mean(step["metrics"]["reward"]["calculator"] for step in steps[-4:]) < GOAL + 0.03:
+        # The margin lets the last kept version pass the goal on the held-out tasks too.
+        while len(steps) < 6 or statistics.mean(step["metrics"]["reward"]["calculator"] for step in steps[-4:]) < GOAL + 0.07:
             assert time.time() < begun + 1800, f"the training reward did not reach {GOAL}"
             time.sleep(3)
             steps += steps_of(servers[0], len(steps) + 1)
@@ -96,6 +96,7 @@ def seconds_to_goal(server_count: int, seed: int) -> float:
                 break
         curve = ", ".join(f"{reward:.2f} after {second:.0f} s" for second, reward in rewards.items())
         print(f"{server_count} servers, seed {seed}: {curve}; {len(steps)} steps; {computing_share:.0%} computation", flush=True)
+        assert max(rewards.values()) >= GOAL, f"the held-out reward of {server_count} servers did not reach {GOAL}"
         return crossing(rewards, GOAL)
 
 
@@ -107,7 +108,6 @@ def main() -> None:
         # Both run at once, because the speed of a virtual machine drifts.
         with ThreadPoolExecutor() as threads:
             alone, pool = threads.map(seconds_to_goal, [1, 4], [seed, seed])
-        assert alone < float("inf"), f"one server's held-out reward did not reach {GOAL}"
         speed_ups.append(alone / pool)
         print(f"seed {seed}: {GOAL} after {alone:.0f} s and {pool:.0f} s, {alone / pool:.2f} times as soon", flush=True)
     median = statistics.median(speed_ups)
