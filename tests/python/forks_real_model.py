@@ -152,7 +152,7 @@ def main(base: str) -> None:
             check(abs(accuracy - end) < 0.1, f"{job.model}: PEFT scores {accuracy:.3f} on the original base")
         jobs = [{"job": job.id, "model": job.model, "best": job.best.reward} for job in (parent, *(job for job, _ in forks))]
         client.command("model", "drop", jobs[-1]["model"])
-        until(lambda: any(job.get("dropped") for job in client.get("jobs?dropped=true")["jobs"]))
+        until(lambda: any(job.get("dropped") for job in client.get("jobs?dropped=true")["jobs"]), 60)
         nodes = {"server": servers[0].id[:8], "client": client.id[:8]}
         in_browser("forks.mjs", link=client.command("dashboard")["link"], jobs=jobs, steps=STOPPED_AFTER + FORK_STEPS, **nodes)
         assert not missed, missed

@@ -159,7 +159,7 @@ class Windows(unittest.TestCase):
         self.assertIn("clients on Windows will refuse", self.cli(LINUX, "leader", "agent", "deploy", self.root / "agent").stderr)
         ticket = self.cli(LINUX, "leader", "ticket").stdout.strip()
         self.node(WINDOWS, "client", "join", ticket, "--role", "client", "--agent", "deployed", "--agent-unsandboxed")
-        until(lambda: "C:escaped" in (self.root / "client.log").read_text())
+        until(lambda: "C:escaped" in (self.root / "client.log").read_text(), 60)
         self.assertEqual([*HOME.glob("escaped"), *(self.root / "client").rglob("agent.py")], [])
 
     def test_the_wheel_trains_also_after_a_killed_script(self):
