@@ -186,9 +186,9 @@ browser() {
     STARLING_TEST_PYTHON_PLAYWRIGHT="$target/venv-playwright/bin/python" with_smolvlm Browser
 }
 publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ignored publish; }
-homes() { ignored homes; }
+homes() { debian_packages nftables && ignored homes; }
 internet() {
-  debian_packages nginx-light tinyproxy-bin &&
+  debian_packages nftables nginx-light tinyproxy-bin &&
     STARLING_TEST_MINUTES="$(sized 15 4)" ignored_anywhere internet --test-threads=1 --skip previous_release
 }
 # The tests that call `check_timing`, and those that measure nothing but times.
