@@ -4,6 +4,7 @@ use super::support::{KEY, MODEL, Script, World, request, user};
 use super::templates::format;
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
+use starling_gateway::export::{RowDifference, rows};
 use starling_gateway::supervised::{tokenize, tokenize_prompt};
 use starling_gateway::text::ChatFormat;
 use starling_protocol::assignment::Purpose;
@@ -94,6 +95,17 @@ async fn the_first_message_is_the_users_where_roles_are_plain_text() {
         let messages = format().transcript(&rollout.timelines, &rollout.turns).remove(0);
         let said: Vec<_> = messages.iter().map(|it| (&*it.role, &*it.content)).collect();
         assert_eq!(said, [("user", text), ("assistant", "x")]);
+    }
+}
+
+#[tokio::test]
+async fn an_export_names_the_rows_with_images_and_no_others() {
+    let world = world(&[120]);
+    for (message, expected) in [(screen(1), Some(RowDifference::Images)), (user("a"), None)] {
+        let agent = world.begin().await;
+        agent.ask(json!([message]), json!({})).await;
+        let rows = rows(&vision_format(), &agent.done().await.rollout);
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| row.difference)), [expected]);
     }
 }
 
