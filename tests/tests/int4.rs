@@ -13,7 +13,8 @@ const ANNOUNCED_WITHIN: Duration = Duration::from_secs(3);
 struct Run<'a> {
     model: &'a Path,
     leader: &'a [&'a str],
-    agent: &'a str,
+    /// A file of `tests/python`, and its arguments.
+    agent: (&'a str, &'a str),
     keys: &'a str,
     steps: usize,
     limit: Duration,
@@ -60,7 +61,7 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
     // SAFETY: `kill` takes numbers, and the process descends from one that this test started.
     unsafe { libc::kill(worker, libc::SIGSTOP) };
     let mut mesh = mesh.with_arguments(&["--trust-strangers"]);
-    let agent = format!("python3 {}/{agent}", quoted(repository().join("tests/python")));
+    let agent = format!("python3 {} {}", quoted(repository().join("tests/python").join(agent.0)), agent.1);
     mesh.add("client", Role::Client { agent, worker: true, slots: 32 }).await?;
     serving(&mesh, 1, 1).await?;
     kill(worker)?;
@@ -88,8 +89,15 @@ async fn trains(Run { model, leader, agent, keys, steps, limit }: Run<'_>) -> an
 async fn a_volunteer_on_llama_cpp_loses_no_episode_with_its_worker() -> anyhow::Result<()> {
     let (model, keys) =
         (&repository().join("node/embedded"), "groups_per_step = 4\ngroup_size = 8\nsampling.max_tokens = 24");
-    trains(Run { model, leader: &[], agent: "marker_agent.py '#'", keys, steps: 160, limit: Duration::from_secs(120) })
-        .await
+    trains(Run {
+        model,
+        leader: &[],
+        agent: ("marker_agent.py", "'#'"),
+        keys,
+        steps: 160,
+        limit: Duration::from_secs(120),
+    })
+    .await
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,7 +112,7 @@ async fn smollm2_trains_with_a_pytorch_leader() -> anyhow::Result<()> {
     trains(Run {
         model: model.as_ref(),
         leader,
-        agent: "explaining_agent.py",
+        agent: ("explaining_agent.py", ""),
         keys,
         steps: 5,
         limit: Duration::from_mins(30),
