@@ -46,17 +46,19 @@ def noise(completions, **row):
     "The stub always draws the same token, and equal rewards would train nothing."
     return [random.random() for _ in completions]
 """
-# `doctor` prints the plan's estimate, as the node's log does, until the trainer has measured its limit.
+JOB_FILE = """
+name = "long"
+steps = 1
+model = { name = "again", path = "Qwen/Qwen3-1.7B" }
+transcripts = { train = "rows.jsonl", batch_size = 1 }
+trainer.lora.rank = 16
+"""
 LONG_SAMPLE = """
-import os
-log = open(os.environ["STARLING_DATA"] + "/node.log").read()
-estimated, promised = (int(re.search(start + r".*?samples of up to (\\d+)", log)[1]) for start in ("starting PyTorch", "PyTorch trains on"))
-print("estimated", estimated, "promised", promised, flush=True)
-row = {"prompt": "a", "completion": " a" * (promised - 2)}
-# A second job would first merge the adapters, and so get another plan.
-starling.drop_model(job.model)
+import starling, sys
+transcripts = {"train": [{"prompt": "a", "completion": " a" * (int(sys.argv[1]) - 2)}], "batch_size": 1}
 model = {"name": "again", "path": "Qwen/Qwen3-1.7B"}
-starling.train(model=model, transcripts={"train": [row], "batch_size": 1}, steps=1, trainer={"lora": {"rank": 16}}).wait()
+options = ["--no-port-mapping", "--vllm-flag=--enforce-eager"]
+starling.train(model=model, transcripts=transcripts, steps=1, trainer={"lora": {"rank": 16}}, node_options=options).wait()
 """
 
 
@@ -86,57 +88,82 @@ def replaced(text, old, new):
 
 @acceptance
 class FirstGpu(unittest.TestCase):
-    def run_script(self, mib, capability, script=SCRIPT):
-        """Returns what the script has printed, and the stub's events by their kind."""
-        data = ROOT / str(capability)
-        self.addCleanup(shutil.rmtree, data)
-        (data / "engine").mkdir(parents=True)
+    def use_card(self, mib, capability):
+        self.data = ROOT / str(capability)
+        self.addCleanup(shutil.rmtree, self.data)
+        (self.data / "engine").mkdir(parents=True)
         (STUB / "engine/home").mkdir(parents=True, exist_ok=True)
         shutil.rmtree(STUB / "engine/home/sample-limits", ignore_errors=True)
-        (data / "engine/home").symlink_to(STUB / "engine/home")
-        card = {"MIB": mib, "CAPABILITY": capability, "LOG": data / "events", "USERS": data / "users"}
-        environment = {
+        (self.data / "engine/home").symlink_to(STUB / "engine/home")
+        card = {"MIB": mib, "CAPABILITY": capability, "LOG": self.data / "events", "USERS": self.data / "users"}
+        self.environment = {
             **os.environ,
-            "STARLING_DATA": str(data),
+            "STARLING_DATA": str(self.data),
             "LD_LIBRARY_PATH": str(STUB / "lib"),
             "PATH": f"{ROOT}:{os.environ['PATH']}",
+            **{f"CUDA_STUB_{key}": str(value) for key, value in card.items()},
         }
-        environment.update({f"CUDA_STUB_{key}": str(value) for key, value in card.items()})
-        script = replaced(replaced(script, "steps=50", "steps=2"), "reward=correct", "reward=[correct, noise]")
-        script = replaced(script, 'job.export("trained", adapter=True)', f'job.export("{data}/trained", adapter=True, base=False)')
+
+    def python(self, *arguments):
+        """Returns the exit code, and what was printed."""
         with subprocess.Popen(
-            [sys.executable, "-c", BEFORE + script], cwd=ROOT, env=environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
+            [sys.executable, *arguments], cwd=ROOT, env=self.environment, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True
         ) as process:
             told = "".join(print(line, end="", flush=True) or line for line in process.stdout)
-        log = (data / "node.log").read_text()
+        return process.returncode, told
+
+    def train(self, script, *arguments):
+        """Returns what the script has printed, and the stub's events so far by their kind."""
+        code, told = self.python("-c", script, *arguments)
+        log = (self.data / "node.log").read_text()
         print(*re.findall(r"(?:starting vLLM|starting PyTorch|PyTorch trains on).*", log), sep="\n")
-        self.assertEqual(process.returncode, 0, log[-6000:])
+        self.assertEqual(code, 0, log[-6000:])
         self.assertNotRegex(log, "started once more|has failed|the trainer fails|run out of memory")
-        self.assertRegex(told, r"(?s)is NOT USED.*starling\.install_engines\(\).*with vLLM and PyTorch\n.*the job fits.*step 2/2, reward")
         self.assertNotRegex(told, "reasons before|does not read|left out|is retried")
-        self.assertTrue((data / "trained/adapter_model.safetensors").is_file())
         events = {}
-        for line in (data / "events").read_text().splitlines():
+        for line in (self.data / "events").read_text().splitlines():
             ((kind, fields),) = json.loads(line).items()
             events.setdefault(kind, []).append(fields)
         return told, events
 
+    def run_page(self, script):
+        script = replaced(replaced(script, "steps=50", "steps=2"), "reward=correct", "reward=[correct, noise]")
+        script = replaced(script, 'job.export("trained", adapter=True)', f'job.export("{self.data}/trained", adapter=True, base=False)')
+        told, events = self.train(BEFORE + script)
+        self.assertRegex(told, r"(?s)is NOT USED.*starling\.install_engines\(\).*with vLLM and PyTorch\n.*the job fits.*step 2/2, reward")
+        self.assertTrue((self.data / "trained/adapter_model.safetensors").is_file())
+        return events
+
+    def promise_of_doctor(self, kind):
+        (ROOT / "rows.jsonl").write_text('{"prompt": "a", "completion": " a"}')
+        (ROOT / "job.toml").write_text(JOB_FILE)
+        # The exit code also depends on this machine's disk, memory and network.
+        _, told = self.python("-m", "starling", "doctor", "--verbose", "job.toml")
+        promise = re.search(rf"as the job does: .*samples of up to (\d+) tokens.*{kind}", " ".join(told.split()))
+        self.assertTrue(promise, told)
+        return int(promise[1])
+
     def test_24_gb_hold_both_engines_and_a_whole_step(self):
+        self.use_card(24564, 89)
         # An evaluation has 128 episodes too, and must not pass for a step.
-        _, events = self.run_script(24564, 89, replaced(SCRIPT, '"samples": 128', '"samples": 8'))
+        events = self.run_page(replaced(SCRIPT, '"samples": 128', '"samples": 8'))
         most = max(step["requests"] for step in events["decoded"])
         print(f"{most} requests at once, {len(events['trained'])} passes, {len(events.get('offloaded', ()))} offloads")
         self.assertGreaterEqual(most, 128)
         self.assertNotIn("offloaded", events)
 
     def test_16_gb_without_bf16_train_the_sample_that_the_doctor_promises(self):
+        self.use_card(15360, 75)
         script = replaced(SCRIPT, '"samples": 128},', '"samples": 8}, sampling={"max_tokens": 16},')
-        told, events = self.run_script(15360, 75, script + LONG_SAMPLE)
-        estimated, promised = map(int, re.search(r"estimated (\d+) promised (\d+)", told).groups())
-        last = events["trained"][-1]
-        print(last)
+        # A second job on the same model would first merge the adapters, and so get another plan.
+        self.run_page(script + "starling.drop_model(job.model)")
+        promised = self.promise_of_doctor("as the trainer has measured here")
+        shutil.rmtree(STUB / "engine/home/sample-limits")
+        estimated = self.promise_of_doctor("that is an estimate")
+        _, events = self.train(LONG_SAMPLE, str(promised))
+        print(f"the doctor estimates {estimated} tokens and then promises {promised}:", events["trained"][-1])
         # The last token predicts nothing, so it is not computed.
-        self.assertEqual(last["tokens"], promised - 1)
+        self.assertEqual(events["trained"][-1]["tokens"], promised - 1)
         self.assertLessEqual(estimated, promised)
         self.assertEqual({it["attention"] for it in events["trained"]}, {"EFFICIENT_ATTENTION"})
 
