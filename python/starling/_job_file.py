@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import math
 import numbers
 import os
 import re
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
@@ -79,6 +80,8 @@ class JobFiles:
         self.job = folder / "job.json"
         # For each field of the job that names a file of rows, the argument from which those rows came.
         self._argument_of_field: dict[str, str] = {}
+        # Whether the node reads some tasks from a file, the Hub or a command, so that this process never sees them.
+        self.has_external_tasks = False
 
     def transcripts_table(self, transcripts: Source | TranscriptsSettings, heldout: Source | None) -> dict[str, Any]:
         """The job file's `transcripts` for a source, or for such a table."""
@@ -106,8 +109,20 @@ class JobFiles:
                 if source is not None:
                     argument = f"{one.name}.{split}" if are_sets else lone_argument
                     table[split] = self.source(source, f"tasks[{number}].{split}", argument, needs_prompt)
+                    self.has_external_tasks |= isinstance(source, (str, os.PathLike, Mapping))
             tables.append(table)
         return tables
+
+    def replace_prompts(self, rows: int, prompt_of: Callable[[dict[str, Any]], Any]) -> None:
+        """Replaces the prompts of the first `rows` in each file of tasks that was written here."""
+        for file in sorted(self.job.parent.glob("tasks-*.jsonl")):
+            replaced = file.with_suffix(".new")
+            with file.open(encoding="utf-8") as old, replaced.open("w", encoding="utf-8") as new:
+                for index, task in enumerate(map(json.loads, itertools.islice(old, rows))):
+                    # In an episode, a row without an id has one from the node.
+                    print(json.dumps({**task, "prompt": prompt_of({"id": str(index), **task})}), file=new)
+                new.writelines(old)
+            replaced.replace(file)
 
     def write(self, keys: Mapping[str, Any]) -> None:
         job = dict(keys)

@@ -94,7 +94,7 @@ class StudyJobs:
     def check(self, settings: Mapping[str, Any], base: Trial) -> None:
         """Raises the error that a submission would, and starts nothing."""
         source = self._source if "path" in self._source else {**self._source, "name": self._source["name"].partition("@")[0]}
-        preview(**{**settings, "model": self.model(base) if base.job else source}, rows=1)
+        preview(**{**settings, "model": self.model(base) if base.job else source}, rows=0)
 
     def run(self, trial: Trial, settings: Mapping[str, Any], base: Trial, prune: Prune | None) -> Generator[None, None, None]:
         """Submits the trial's job or finds it again, and runs it to its end. It yields whenever another job may have a turn."""

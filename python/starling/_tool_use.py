@@ -13,7 +13,7 @@ from concurrent.futures import CancelledError
 from typing import Any, Union
 
 from . import _images
-from ._agent import _TOOLS_WITH_METRICS_MAX, Episode, Message, Tool, Unavailable, _call_arguments, _ToolLoop, _tools_by_name
+from ._agent import _TOOLS_WITH_METRICS_MAX, Episode, Message, Tool, Unavailable, _call_arguments, _in_event_loop, _ToolLoop, _tools_by_name
 from ._calls import Calls
 from ._completions import BadPrompt, Completion, Conversation
 from ._errors import EpisodeError, Notices, notify
@@ -73,16 +73,10 @@ class ToolUse:
         return list({pool.kind: None for pool in self._pools.values() if hasattr(pool.kind, "get_reward")})
 
     def complete(self, node: Node, calls: Calls, episode: Episode, after_scoring: contextlib.ExitStack) -> Completion:
-        prompt = episode.task.get("prompt", EMPTY_PROMPT if self._pools else None)
-        if not isinstance(prompt, list) or not prompt:
-            raise EpisodeError(f"with tools, expected a column `prompt` with a list of messages, got {prompt!r:.80}")
+        prompt = self._prompt(episode.task)
         if not self._pools:
             return self._converse(node, calls, episode, prompt, _ScriptLoop(self, calls, self._functions), None)
-        row = _images.decoded(copy.deepcopy(episode.task))
-        name = row.pop("environment", None) if self._has_named_pools else ""
-        if name not in self._pools:
-            raise EpisodeError(f"expected a column `environment` with one of {list(self._pools)}, got {name!r:.80}")
-        pool = self._pools[name]
+        pool, row = self._pool_and_row(episode.task)
         try:
             environment = pool.idle.get_nowait()
         except queue.Empty:
@@ -103,6 +97,31 @@ class ToolUse:
             raise
         after_scoring.callback(reuse)
         return completion
+
+    def prompt_after_reset(self, task: dict[str, Any]) -> list[Any]:
+        """The prompt with which an episode of `task` would begin. It must not be called while episodes run."""
+        prompt = self._prompt(task)
+        pool, row = self._pool_and_row(task)
+        environment = pool.idle.get_nowait()
+        observation = _reset(environment, row)
+        if inspect.isawaitable(observation):
+            observation = _in_event_loop(observation).result()
+        pool.idle.put(environment)
+        return _with_observation(prompt, observation)
+
+    def _prompt(self, task: dict[str, Any]) -> list[Any]:
+        prompt = task.get("prompt", EMPTY_PROMPT if self._pools else None)
+        if not isinstance(prompt, list) or not prompt:
+            raise EpisodeError(f"with tools, expected a column `prompt` with a list of messages, got {prompt!r:.80}")
+        return prompt
+
+    def _pool_and_row(self, task: dict[str, Any]) -> tuple[_Pool, dict[str, Any]]:
+        """The pool of the task's environment, and the arguments of its `reset`."""
+        row = _images.decoded(copy.deepcopy(task))
+        name = row.pop("environment", None) if self._has_named_pools else ""
+        if name not in self._pools:
+            raise EpisodeError(f"expected a column `environment` with one of {list(self._pools)}, got {name!r:.80}")
+        return self._pools[name], row
 
     def _converse(self, node: Node, calls: Calls, episode: Episode, prompt: list[Any], loop: _ToolLoop, environment: Any) -> Completion:
         conversation = Conversation(node, episode, self.notices, prompt, tools=loop.schemas)

@@ -207,7 +207,7 @@ def preview(
 ) -> Preview:
     """Returns the first `rows` of each set as the model will see them, the lengths of all, and the unused columns.
 
-    It takes the arguments of `train`, submits nothing and loads no weights.
+    It takes the arguments of `train`, submits nothing and loads no weights. It calls the `reset` of `environment_factory` for these rows.
     """
     factory = keys.get("environment_factory")
     loop = Loop(**_loop_arguments(keys))
@@ -224,9 +224,17 @@ def preview(
             schemas = files.job.with_name("tool-schemas.json")
             schemas.write_text(json.dumps(tool_use.schemas))
             command.append(f"--tools={schemas}")
+        if tool_use and tool_use.has_environments:
+            files.replace_prompts(max(rows, 0), tool_use.prompt_after_reset)
         shown = _run_on_job(Node(data, node_options), command, files, loop, needs_prompt)
-    remark = "" if factory is None else "\n\nThese prompts have the tools of all environments, and lack the text that `reset` returns."
-    return Preview(shown["sets"], shown["text"] + remark)
+    paragraphs = [shown["text"]]
+    if isinstance(factory, Mapping):
+        paragraphs.append("These prompts have the tools of all environments, whereas an episode gets only those of its own.")
+    if factory is not None and files.has_external_tasks:
+        paragraphs.append("The prompts from a file, the Hub or a command lack the text that `reset` returns. To see it, pass their rows.")
+    elif factory is not None:
+        paragraphs.append("`reset` was called only for the rows that are shown, so the lengths of the other rows lack its text.")
+    return Preview(shown["sets"], "\n\n".join(paragraphs))
 
 
 def attach(

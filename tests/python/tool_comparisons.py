@@ -117,9 +117,7 @@ class Tools(Case):
                 for rollout in rollouts:
                     (timeline,) = command("rollout", "show", rollout["id"])["rollout"]["timelines"]
                     self.assertEqual(timeline["tokens"], prompt + batch["completion_ids"][0].tolist())
-                # A preview lacks the text that `reset` returns.
-                if "environment_factory" not in keys:
-                    self.assertEqual(previewed(model=model, tasks=ROWS, **own, **variables)[1], prompt)
+                self.assertEqual(previewed(model=model, tasks=ROWS, **own, **variables)[1], prompt)
 
     def test_datasets_reads_an_export_whose_first_rows_have_no_calls(self):
         keys, completions = SCRIPTS["environment"]

@@ -112,6 +112,21 @@ class Tools(Scripted):
         with steered():
             self.assertEqual([step.reward for step in starling.attach(job, environment_factory=Own)], [1])
 
+    def test_a_preview_has_the_text_of_reset_in_the_rows_that_it_shows(self):
+        class Later(Counter):
+            async def reset(self, target, id):
+                return f"Later, count to {target}."
+
+        model = write_model(self.out, SCRIPTS["environment"][1])
+        rows = [{"target": 3, "environment": "now"}, {"target": 4, "environment": "later"}, {"environment": "not shown"}]
+        shown = starling.preview(model=model, tasks=rows, environment_factory={"now": Counter, "later": Later}, rows=2, **NODE)
+        self.assertRegex(shown.text, r"(?s)3 rows.* Count to 3\..*Later, count to 4\..*tools of all environments.*only for the rows")
+        file = self.out / "rows.jsonl"
+        file.write_text('{"target": 3}')
+        self.assertIn(
+            "lack the text that `reset` returns", starling.preview(model=model, tasks=file, environment_factory=Counter, **NODE).text
+        )
+
     def test_a_study_and_a_preview_take_tools(self):
         keys = {"model": write_model(self.out, SCRIPTS["environment"][1]), "tasks": TASKS, "environment_factory": Counter, **NODE}
         self.assertRegex(starling.preview(tools=[lengths], **keys).text, "Counts letters.*Adds to the counter")
