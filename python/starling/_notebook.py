@@ -22,7 +22,9 @@ _PROMPT_CHARACTERS, _COMPLETION_CHARACTERS = 200, 500
 _TRAINING, _HELDOUT = "#2b7bd6", "#e07b00"
 _CELL = "text-align:left;vertical-align:top;padding:4px 8px"
 # MathJax leaves a <pre> alone.
-_TEXT = "margin:0;padding:0;white-space:pre-wrap;overflow-wrap:anywhere;background:none;font-size:12px;max-height:9em;overflow:auto"
+# Without `word-break`, JupyterLab's own style would break lines in the middle of words.
+_WRAPPED = "white-space:pre-wrap;word-break:normal;overflow-wrap:anywhere"
+_TEXT = f"margin:0;padding:0;{_WRAPPED};background:none;font-size:12px;max-height:9em;overflow:auto"
 
 
 def is_in_kernel() -> bool:
