@@ -25,6 +25,15 @@ def start_local_rank(device: str) -> socket.socket:
     return ours
 
 
+def limit_fragmentation() -> None:
+    """The layers' inputs, which live for a whole pass, would split the allocator's large blocks and waste gigabytes.
+
+    `expandable_segments` would help too, but fails with many drivers of WSL2 (pytorch/pytorch#192330).
+    """
+    if "PYTORCH_ALLOC_CONF" not in os.environ:
+        os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:128")
+
+
 def address(text: str) -> tuple[str, int]:
     host, _, port = text.rpartition(":")
     return host.strip("[]"), int(port)
@@ -39,6 +48,7 @@ def main() -> None:
     parser.add_argument("--remote-ranks", type=int, default=0)
     parser.add_argument("--wait-seconds", type=float, default=0)
     options = parser.parse_args()
+    limit_fragmentation()
     connection = None if options.join else take_standard_input()
     local = [start_local_rank(device) for device in options.devices[1:]]
 
