@@ -160,6 +160,8 @@ shared_engines() {
   install_cuda_stub && STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" PATH="$target/release:$PATH" python3 tests/python/shared_engines.py
 }
 forks() (
+  environment "$target/venv" examples/agents/python/requirements.txt || return
+  export STARLING_TEST_PYTHON="$target/venv/bin/python"
   STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" && export STARLING_TEST_PYTHON_ENGINE &&
     PATH="$target/release:$PATH" python3 tests/python/resuming.py ExactnessInPyTorch && STARLING_TEST_TIMING=1 ignored dashboard
 )
@@ -244,7 +246,7 @@ planted() {
 # The engine's tests include those of Vulkan. The subshell keeps the software driver from later parts.
 cuda() (. scripts/vulkan.sh && vulkan "$target/vulkan" && make cuda-check)
 audit() { make audit; }
-packages() { make dist && ignored packages; }
+packages() { debian_packages debhelper bubblewrap && make dist && ignored packages; }
 windows() { scripts/platforms.sh windows; }
 arm() { scripts/platforms.sh arm; }
 three_systems() { scripts/platforms.sh three_systems; }
