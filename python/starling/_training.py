@@ -207,7 +207,7 @@ def preview(
 ) -> Preview:
     """Returns the first `rows` of each set as the model will see them, the lengths of all, and the unused columns.
 
-    It takes the arguments of `train`, submits nothing and loads no weights. It calls the `reset` of `environment_factory` for these rows.
+    It takes the arguments of `train`, submits nothing and loads no weights. It calls an environment's `reset` for each row that it shows.
     """
     factory = keys.get("environment_factory")
     loop = Loop(**_loop_arguments(keys))
@@ -231,9 +231,9 @@ def preview(
     if isinstance(factory, Mapping):
         paragraphs.append("These prompts have the tools of all environments, whereas an episode gets only those of its own.")
     if factory is not None and files.has_external_tasks:
-        paragraphs.append("The prompts from a file, the Hub or a command lack the text that `reset` returns. To see it, pass their rows.")
+        paragraphs.append("`reset` was not called for the tasks that the node reads itself. To see its text, pass some as a list of dicts.")
     elif factory is not None:
-        paragraphs.append("`reset` was called only for the rows that are shown, so the lengths of the other rows lack its text.")
+        paragraphs.append("`reset` was called only for the rows that are shown, so the other rows count as shorter than they will be.")
     return Preview(shown["sets"], "\n\n".join(paragraphs))
 
 

@@ -123,9 +123,7 @@ class Tools(Scripted):
         self.assertRegex(shown.text, r"(?s)3 rows.* Count to 3\..*Later, count to 4\..*tools of all environments.*only for the rows")
         file = self.out / "rows.jsonl"
         file.write_text('{"target": 3}')
-        self.assertIn(
-            "lack the text that `reset` returns", starling.preview(model=model, tasks=file, environment_factory=Counter, **NODE).text
-        )
+        self.assertIn("`reset` was not called", starling.preview(model=model, tasks=file, environment_factory=Counter, **NODE).text)
 
     def test_a_study_and_a_preview_take_tools(self):
         keys = {"model": write_model(self.out, SCRIPTS["environment"][1]), "tasks": TASKS, "environment_factory": Counter, **NODE}
