@@ -253,7 +253,7 @@ three_systems() { scripts/platforms.sh three_systems; }
 macos() { scripts/platforms.sh macos; }
 old_linux() { scripts/platforms.sh old_linux; }
 image() { scripts/platforms.sh image; }
-tutorials() { make packages && python3 tests/python/tutorials.py "$target/packages"; }
+tutorials() { debian_packages pipx bubblewrap iproute2 && make packages && python3 tests/python/tutorials.py "$target/packages"; }
 rustdoc() { RUSTDOCFLAGS="-D warnings" cargo doc --release --locked --workspace --no-deps --document-private-items; }
 
 has_passed() { awk -v part="$1" -v release="$release" '$1 == part && $2 == release && $4 == "passed" { found = 1 } END { exit !found }' "$record"; }
