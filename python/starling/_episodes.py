@@ -262,6 +262,9 @@ class Episodes:
 
 
 def _is_transient(error: BaseException, last_call_failed: bool) -> bool:
+    # The node refuses the calls of such an episode at once, but lists it as open for a moment longer.
+    if getattr(error, "code", None) == "lease_lost":
+        return True
     if isinstance(error, (ModelError, Refused)):
         return error.status in _TRANSIENT_STATUSES
     # Each SDK has its own exceptions, so the node's word counts, unless the SDK says that the request was wrong.

@@ -4,6 +4,7 @@ The embedded model is scripted by grammars with one answer and by logit biases.
 """
 
 import collections
+import contextlib
 import itertools
 import json
 import os
@@ -17,7 +18,7 @@ from unittest import mock
 from harness import REPOSITORY, starling
 from scores import trained
 from small_jobs import NODE, ROWS, SMALL, Case, command
-from starling import _episodes, _study, _study_jobs, _study_report
+from starling import _completions, _episodes, _study, _study_jobs, _study_report
 
 END_TOKEN = 257
 OVERLONG = [{"role": "user", "content": "1" * 600}]
@@ -224,6 +225,19 @@ class Ends(Case):
         signs = {}
         with mock.patch.object(_episodes, "_KEEP_ALIVE_EVERY_S", 0.05), mock.patch.object(_episodes.Episodes, "_open_state", note):
             self.assertEqual([step.reward for step in self.train(tasks=ROWS, agent=agent, concurrency=4)], [1])
+
+    def test_a_lease_that_is_lost_while_its_episode_is_still_listed_does_not_stop_the_script(self):
+        refusals = [_episodes.Refused(409, "the lease was lost", "lease_lost")]
+
+        def post(*arguments, **fields):
+            with contextlib.suppress(IndexError):
+                raise refusals.pop()
+            return real_post(*arguments, **fields)
+
+        real_post = _completions._post
+        with mock.patch.object(_completions, "_post", post):
+            job = self.train(tasks=ROWS, reward=lambda completions, **row: [1] * len(completions))
+            self.assertEqual(([step.reward for step in job], refusals), ([1], []))
 
     def test_the_sdks_do_not_retry_a_call_beyond_the_budget(self):
         script = """
