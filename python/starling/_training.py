@@ -224,13 +224,19 @@ def preview(
             schemas = files.job.with_name("tool-schemas.json")
             schemas.write_text(json.dumps(tool_use.schemas))
             command.append(f"--tools={schemas}")
+        failure = None
         if tool_use and tool_use.has_environments:
-            files.replace_prompts(max(rows, 0), tool_use.prompt_after_reset)
+            try:
+                files.replace_prompts(max(rows, 0), tool_use.prompt_after_reset)
+            except Exception as error:  # Released scripts may preview before their environments can run.
+                failure = f"{type(error).__name__}: {error}"
         shown = _run_on_job(Node(data, node_options), command, files, loop, needs_prompt)
     paragraphs = [shown["text"]]
     if isinstance(factory, Mapping):
         paragraphs.append("These prompts have the tools of all environments, whereas an episode gets only those of its own.")
-    if factory is not None and files.has_external_tasks:
+    if failure:
+        paragraphs.append(f"Prompts are shown without the text of `reset`, which failed with {failure}")
+    elif factory is not None and files.has_external_tasks:
         paragraphs.append("`reset` was not called for the tasks that the node reads itself. To see its text, pass some as a list of dicts.")
     elif factory is not None:
         paragraphs.append("`reset` was called only for the rows that are shown, so the other rows count as shorter than they will be.")

@@ -125,6 +125,14 @@ class Tools(Scripted):
         file.write_text('{"target": 3}')
         self.assertIn("`reset` was not called", starling.preview(model=model, tasks=file, environment_factory=Counter, **NODE).text)
 
+    def test_a_preview_names_a_reset_that_fails_and_still_shows_the_rows(self):
+        class Down(Counter):
+            def reset(self, **row):
+                raise ConnectionError("no container")
+
+        shown = starling.preview(model=write_model(self.out, ["a"]), tasks=TASKS, environment_factory=Down, **NODE)
+        self.assertRegex(shown.text, r"(?s)Adds to the counter.*failed with ConnectionError: no container$")
+
     def test_a_study_and_a_preview_take_tools(self):
         keys = {"model": write_model(self.out, SCRIPTS["environment"][1]), "tasks": TASKS, "environment_factory": Counter, **NODE}
         self.assertRegex(starling.preview(tools=[lengths], **keys).text, "Counts letters.*Adds to the counter")
