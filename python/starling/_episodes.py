@@ -262,7 +262,7 @@ class Episodes:
 
 
 def _is_transient(error: BaseException, last_call_failed: bool) -> bool:
-    # The node refuses the calls of such an episode at once, but lists it as open for a moment longer.
+    # A node of release 0.5.0 refuses the calls of such an episode at once, but lists it as open for a moment longer.
     if getattr(error, "code", None) == "lease_lost":
         return True
     if isinstance(error, (ModelError, Refused)):

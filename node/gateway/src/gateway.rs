@@ -19,6 +19,8 @@ use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 use tokio::sync::Semaphore;
 
+const LEASE_LOST: &str = "the lease was lost";
+
 /// Settings of the service.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct GatewayConfig {
@@ -407,7 +409,7 @@ impl Gateway {
             };
             let members: Vec<_> = std::iter::once(&episode).chain(episode.roles.learners().map(|(_, e)| e)).collect();
             let cause = if !members.iter().all(|e| backend.still_leased(e.id())) {
-                "the lease was lost".to_owned()
+                LEASE_LOST.to_owned()
             } else if idle > idle_max && !episode.awaits_model() {
                 if self.ends_without_reward(episode.id()) && episode.task_run(None).is_ok() {
                     // Storing may take long, and the caller renews all leases in the same loop.
@@ -443,21 +445,27 @@ impl Gateway {
     #[must_use]
     pub fn episodes(&self) -> Vec<EpisodeInfo> {
         let all = self.0.episodes().all();
-        let mut list: Vec<EpisodeInfo> = all.iter().map(|e| info(e)).collect();
+        let mut list: Vec<EpisodeInfo> = all.iter().map(|e| info(self, e)).collect();
         list.sort_by_key(|e| std::cmp::Reverse((e.started, e.episode)));
         list
     }
 }
 
-pub(crate) fn info(episode: &Episode) -> EpisodeInfo {
+pub(crate) fn info(gateway: &Gateway, episode: &Episode) -> EpisodeInfo {
     let last_call_failed = episode.has_mesh_failed();
+    let is_leased = gateway.0.backend.still_leased(episode.id());
     let state = episode.state();
+    // Calls are refused as soon as the lease is lost, so the episode must not look open until `reap` aborts it.
+    let stage = match &state.stage {
+        Stage::Open if !is_leased => Stage::Aborted(LEASE_LOST.to_owned()),
+        stage => stage.clone(),
+    };
     let a = &episode.assignment;
     EpisodeInfo {
         episode: a.episode,
-        state: state.stage.name(),
-        rollout: if let Stage::Ended(id) = state.stage { Some(id) } else { None },
-        cause: if let Stage::Aborted(cause) = &state.stage { Some(cause.clone()) } else { None },
+        state: stage.name(),
+        rollout: if let Stage::Ended(id) = stage { Some(id) } else { None },
+        cause: if let Stage::Aborted(cause) = stage { Some(cause) } else { None },
         job: a.job,
         model: a.model.clone(),
         part_of: episode.part_of,

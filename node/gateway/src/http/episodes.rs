@@ -252,10 +252,10 @@ pub(super) async fn list(
             let episode = gateway.by_key(key)?;
             // This is how an agent shows that it still runs during a long tool call.
             episode.state().last_activity = gateway.0.backend.now();
-            vec![info(&episode)]
+            vec![info(&gateway, &episode)]
         }
         _ => match query.worker {
-            Some(worker) => gateway.open_of_worker(&worker).iter().map(|episode| info(episode)).collect(),
+            Some(worker) => gateway.open_of_worker(&worker).iter().map(|episode| info(&gateway, episode)).collect(),
             None => gateway.episodes(),
         },
     };

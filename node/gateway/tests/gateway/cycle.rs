@@ -172,6 +172,8 @@ async fn an_episode_whose_lease_was_lost_is_over() {
     world.node.leased.store(false, Ordering::SeqCst);
     let (status, answer) = agent.chat(request(json!([user("q")]), json!({}))).await;
     assert_eq!((status.as_u16(), code(&answer)), (409, "lease_lost"));
+    let (_, list) = world.send("GET", "/v1/episodes", Some(&agent.key), "").await;
+    assert_eq!([&list["data"][0]["state"], &list["data"][0]["cause"]], ["aborted", "the lease was lost"]);
     let (status, answer) = agent.end(r#"{"reward": 1}"#).await;
     assert_eq!((status.as_u16(), code(&answer)), (409, "lease_lost"));
     assert!(world.gateway.running().is_empty());
