@@ -215,8 +215,9 @@ class SharedSteps(unittest.TestCase):
             def measure(name):
                 first = model_of(pool.leader())["version"] + 2
                 version = until(lambda: [step for step in steps_of(owner, first) if contributed_share([step])], 600)[0]["version"]
-                reach(owner, version + 1)
-                steps = steps_of(owner, version)
+                # In its first step a new contributor gets only one part, by which the leader measures it.
+                reach(owner, version + 2)
+                steps = steps_of(owner, version + 1)
                 factor = alone_ms / statistics.mean(step["metrics"]["train_ms"] for step in steps)
                 print(f"{name}: {steps[0]['metrics']['tokens']} tokens, {factor:.2f} times, {contributed_share(steps):.0%} contributed")
                 return factor, contributed_share(steps)
