@@ -99,6 +99,7 @@ def train(model: starling.settings.Model, options: argparse.Namespace) -> starli
         groups_per_step=4,
         # A single CPU gains nothing from sampling while it trains.
         staleness_max=0,
+        algorithm="grpo",
         trainer={"lora": {"rank": 32}, "learning_rate": options.learning_rate},
         **LIMITS,
     )

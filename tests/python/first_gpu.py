@@ -118,7 +118,7 @@ class FirstGpu(unittest.TestCase):
         log = (self.data / "node.log").read_text()
         print(*re.findall(r"(?:starting vLLM|starting PyTorch|PyTorch trains on).*", log), sep="\n")
         self.assertEqual(code, 0, log[-6000:])
-        self.assertNotRegex(log, "started once more|has failed|the trainer fails|run out of memory")
+        self.assertNotRegex(log, "started once more|has failed|the trainer fails|r[au]n out of memory")
         self.assertNotRegex(told, "reasons before|does not read|left out|is retried")
         events = {}
         for line in (self.data / "events").read_text().splitlines():
