@@ -278,7 +278,8 @@ if [ "$1" = --suite ]; then
   for suite in "${@:2}"; do
     [[ " ${suites[*]} " == *" $suite "* ]] || refuse "${suites[*]}" "$suite"
     for part in $(parts_of "$suite"); do
-      if has_passed "$part"; then echo "acceptance: $part has passed for $release"; else parts+=("$part"); fi
+      # New advisories appear although the code stays the same.
+      if [ "$part" != audit ] && has_passed "$part"; then echo "acceptance: $part has passed for $release"; else parts+=("$part"); fi
     done
   done
 else
