@@ -67,6 +67,8 @@ def covering(features, strength):
 
 
 class Pairs(Case):
+    FULL_FINE_TUNING = {"learning_rate": 1e-4}
+
     def start(self, directory, *engine):
         self.directory = directory
         self.engine = engine
@@ -118,7 +120,7 @@ class Pairs(Case):
             steps=500,
             group_size=8,
             staleness_max=0,
-            trainer={"learning_rate": 1e-4} if job["targets"] == "full" else {"lora": {"rank": 4, **TARGETS[job["targets"]]}},
+            trainer=self.FULL_FINE_TUNING if job["targets"] == "full" else {"lora": {"rank": 4, **TARGETS[job["targets"]]}},
             transcripts={"train": chats(ROWS), "steps": 1, "batch_size": 2} if job["warm start"] else None,
             teacher="helper" if job["teacher"] else None,
             roles={"helper": {"model": "helper", "frozen": True}} if job["roles"] else None,
@@ -205,6 +207,9 @@ class Builtin(Pairs):
 @acceptance
 class Images(Pairs):
     """Only vLLM and PyTorch take images. GGUF files and the embedded model have no vision tower."""
+
+    # vLLM rounds weights to bf16, which would undo most of a small update that an export in f32 keeps.
+    FULL_FINE_TUNING = {"learning_rate": 1e-3, "dtype": "bf16"}
 
     def tolerance(self, kind):
         """vLLM computes a 4-bit base only in bf16."""
