@@ -14,7 +14,7 @@ parts_of() {
   case "$1" in
     simulator) echo simulation seeds pools planted long_jobs ;;
     mesh) echo homes internet timing large_tasks stalls home_machines shared_steps many_models forks guest ;;
-    engines) echo slow engines scaling engine_install pairs int4 images volunteers ;;
+    engines) echo slow engines scaling engine_install pairs int4 images verification volunteers ;;
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments notebook comparisons exports ;;
     packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
@@ -226,12 +226,11 @@ previous_release() {
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
 }
+verification() { with_small_models ignored_anywhere vllm::volunteers --test-threads=1; }
+# The part `guest` has the module that this skips.
 volunteers() {
-  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct SmolLM2-360M-Instruct || return
-  STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" || return
-  export STARLING_TEST_PYTHON_ENGINE STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct"
-  STARLING_TEST_SMOLLM2_360M="$target/models/SmolLM2-360M-Instruct" cargo test --release --locked --workspace --test integration \
-    -- --ignored --nocapture --test-threads=1 volunteers:: strangers::liars_that && pool_tests Volunteers
+  with_small_models ignored_anywhere volunteers strangers::liars_that --skip vllm::volunteers:: --skip volunteers::guest:: --test-threads=1 &&
+    pool_tests Volunteers
 }
 simulation() { "$target/release/starling" sim --seeds "1..$(sized 200 40)"; }
 ignored_anywhere() { cargo test --release --locked --workspace --test integration -- --ignored --nocapture "$1::" "${@:2}"; }
