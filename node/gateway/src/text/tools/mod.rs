@@ -61,7 +61,7 @@ pub trait ToolCallParser: Debug + Send {
     /// Takes the end of the answer.
     fn finish(&mut self, out: &mut Vec<Piece>);
     /// Whether the finished answer has a call that stayed text, in a format whose calls have no
-    /// [opening](ToolFormat::opening) that the text would show.
+    /// opening that the text would show.
     fn has_refused_call(&self) -> bool {
         false
     }
