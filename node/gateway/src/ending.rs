@@ -92,7 +92,7 @@ impl Gateway {
         let learners = episode.roles.learners().map(|(role, learner)| (Some(role), learner));
         let members: Vec<Member<'_>> = std::iter::once((None, episode)).chain(learners).collect();
         // I9: the lease may have run out while the agent worked, and another client has the episode now.
-        if !members.iter().all(|(_, member)| backend.still_leased(member.id())) {
+        if !self.has_all_leases(episode) {
             self.give_up(episode, "the lease was lost").await;
             return Err(EndError::LeaseLost(id));
         }

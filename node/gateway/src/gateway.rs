@@ -393,8 +393,7 @@ impl Gateway {
     /// Gives up episodes whose lease is lost or whose agent has been silent for too long, and returns them; forgets
     /// those that were over long ago. The node calls it every few seconds.
     pub async fn reap(&self) -> Vec<EpisodeId> {
-        let backend = &self.0.backend;
-        let now = backend.now();
+        let now = self.0.backend.now();
         let mut reaped = Vec::new();
         let episodes = self.0.episodes().all();
         // An episode of a role ends with the one that it takes part in.
@@ -407,8 +406,7 @@ impl Gateway {
                 }
                 now.since(state.last_activity)
             };
-            let members: Vec<_> = std::iter::once(&episode).chain(episode.roles.learners().map(|(_, e)| e)).collect();
-            let cause = if !members.iter().all(|e| backend.still_leased(e.id())) {
+            let cause = if !self.has_all_leases(&episode) {
                 LEASE_LOST.to_owned()
             } else if idle > idle_max && !episode.awaits_model() {
                 if self.ends_without_reward(episode.id()) && episode.task_run(None).is_ok() {
@@ -434,6 +432,12 @@ impl Gateway {
         reaped
     }
 
+    /// An episode is stored together with those of its learning roles, so it is over when any of them loses its lease.
+    pub(crate) fn has_all_leases(&self, episode: &Episode) -> bool {
+        let backend = &self.0.backend;
+        backend.still_leased(episode.id()) && episode.roles.learners().all(|(_, role)| backend.still_leased(role.id()))
+    }
+
     /// Episodes whose leases the node has to renew: open ones, and those whose rollout is being stored.
     #[must_use]
     pub fn running(&self) -> Vec<EpisodeId> {
@@ -453,7 +457,7 @@ impl Gateway {
 
 pub(crate) fn info(gateway: &Gateway, episode: &Episode) -> EpisodeInfo {
     let last_call_failed = episode.has_mesh_failed();
-    let is_leased = gateway.0.backend.still_leased(episode.id());
+    let is_leased = gateway.has_all_leases(episode);
     let state = episode.state();
     // Calls are refused as soon as the lease is lost, so the episode must not look open until `reap` aborts it.
     let stage = match &state.stage {

@@ -47,7 +47,7 @@ pub(crate) fn admit(gateway: &Gateway, headers: &HeaderMap) -> Result<(Caller, C
     let caller = gateway.caller(headers)?;
     if let Caller::Episode(episode, _) = &caller {
         refuse_closed(episode, &episode.state().stage)?;
-        if !gateway.0.backend.still_leased(episode.id()) {
+        if !gateway.has_all_leases(episode) {
             // The node's next `reap` closes the episode; until then no more is sampled for it.
             let message = format!("the lease of episode {} was lost; it is given to another", episode.id());
             return Err(ApiError::new(StatusCode::CONFLICT, "lease_lost", message));

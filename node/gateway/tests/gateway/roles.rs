@@ -224,6 +224,10 @@ async fn an_episode_begins_with_all_of_its_models_and_is_given_up_with_all() {
     let solver = w.gateway.running().into_iter().find(|id| *id != episode).unwrap();
     // The solver's leader gave its episode to another node.
     *w.pair.lost.lock() = Some(solver);
+    let (status, message) = w.ask(&key, PLANNER).await;
+    assert!(status == 409 && message.contains("lease_lost"), "{message}");
+    let listed = w.gateway.episodes().into_iter().find(|listed| listed.episode == episode).unwrap();
+    assert_eq!((listed.state, listed.cause.as_deref()), ("aborted", Some("the lease was lost")));
     assert_eq!(w.gateway.reap().await, [episode]);
     eventually("all is given back", || w.pair.aborted.lock().len() == 3).await;
     let (status, message) = w.ask(&key, "solver").await;
