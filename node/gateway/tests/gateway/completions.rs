@@ -1,6 +1,6 @@
 //! `/v1/completions`: prompts without a chat template.
 
-use super::support::{END, Script, World, bytes, code, eventually, say};
+use super::support::{END, Script, World, bytes, code, eventually, http_client, say};
 use serde_json::{Value, json};
 use starling_gateway::text::{ChatFormat, ModelFiles, byte_model};
 use starling_gateway::{BackendError, GatewayConfig};
@@ -309,8 +309,7 @@ async fn hanging_up_cancels_every_prompt_and_records_none() {
     // The first prompt is answered long before the reader goes away.
     world.script([say("whole"), Script::Hang(vec![97])]);
     let body = request(json!(["p", "q"]), json!({ "stream": true })).to_string();
-    let post =
-        reqwest::Client::new().post(format!("{url}{PATH}")).header("authorization", format!("Bearer {}", agent.key));
+    let post = http_client().post(format!("{url}{PATH}")).header("authorization", format!("Bearer {}", agent.key));
     let response = post.header("content-type", "application/json").body(body).send().await.unwrap();
     eventually("both generations run", || world.node.requests.lock().len() == 2).await;
     drop(response);

@@ -1,6 +1,6 @@
 //! `/v1/messages` and `/v1/messages/count_tokens`: Anthropic's blocks, events and errors.
 
-use super::support::{MODEL, Script, World, bytes, events, eventually, say, user};
+use super::support::{MODEL, Script, World, bytes, events, eventually, http_client, say, user};
 use axum::body::Body;
 use axum::http::Request;
 use http_body_util::BodyExt;
@@ -228,7 +228,7 @@ async fn hanging_up_cancels_and_records_nothing() {
     let url = world.listen().await;
     let agent = world.begin().await;
     world.script([Script::Hang(vec![97])]);
-    let post = reqwest::Client::new().post(format!("{url}{PATH}")).header("x-api-key", &agent.key);
+    let post = http_client().post(format!("{url}{PATH}")).header("x-api-key", &agent.key);
     let body = request(json!([user("q")]), json!({ "stream": true })).to_string();
     let response = post.header("content-type", "application/json").body(body).send().await.unwrap();
     eventually("the generation runs", || world.node.requests.lock().len() == 1).await;

@@ -1,6 +1,6 @@
 //! Calls that are sent again with their `Idempotency-Key`.
 
-use super::support::{Script, World, bytes, code, eventually, request, say, user};
+use super::support::{Script, World, bytes, code, eventually, http_client, request, say, user};
 use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
@@ -82,7 +82,7 @@ async fn what_failed_or_was_hung_up_on_is_tried_again() {
 
     // The caller hung up: the call is cancelled, and a repetition is the first call again.
     world.script([Script::Hang(bytes("ab")), say("fine")]);
-    let post = reqwest::Client::new().post(format!("{url}/v1/chat/completions")).body(chat.to_string());
+    let post = http_client().post(format!("{url}/v1/chat/completions")).body(chat.to_string());
     let post = post.header("authorization", &bearer).header("idempotency-key", "h");
     let hung = tokio::spawn(post.try_clone().unwrap().send());
     eventually("the call is under way", || world.node.requests.lock().len() == 5).await;

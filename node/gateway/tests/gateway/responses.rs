@@ -1,6 +1,6 @@
 //! `/v1/responses`: items in, items and numbered events out.
 
-use super::support::{MODEL, Script, World, bytes, code, eventually, say, text_of};
+use super::support::{MODEL, Script, World, bytes, code, eventually, http_client, say, text_of};
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
 use starling_protocol::assignment::Purpose;
@@ -430,8 +430,7 @@ async fn hanging_up_cancels_and_keeps_nothing() {
     let url = world.listen().await;
     let agent = world.begin().await;
     world.script([Script::Hang(vec![97])]);
-    let post =
-        reqwest::Client::new().post(format!("{url}{PATH}")).header("authorization", format!("Bearer {}", agent.key));
+    let post = http_client().post(format!("{url}{PATH}")).header("authorization", format!("Bearer {}", agent.key));
     let body = request(json!("q"), json!({ "stream": true })).to_string();
     let response = post.header("content-type", "application/json").body(body).send().await.unwrap();
     eventually("the generation runs", || world.node.requests.lock().len() == 1).await;

@@ -1,6 +1,6 @@
 //! Streams over a real socket: tokens come as they are sampled, and a caller that goes away costs nothing.
 
-use super::support::{MODEL, Script, World, bytes, calc, code, eventually, request, say, user};
+use super::support::{MODEL, Script, World, bytes, calc, code, eventually, http_client, request, say, user};
 use futures::StreamExt;
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
@@ -12,7 +12,7 @@ use std::time::Duration;
 
 /// Sends a chat request and returns the response as it arrives.
 async fn post(url: &str, key: &str, body: &Value) -> reqwest::Response {
-    let request = reqwest::Client::new().post(format!("{url}/v1/chat/completions"));
+    let request = http_client().post(format!("{url}/v1/chat/completions"));
     let request = request.header("authorization", format!("Bearer {key}")).header("content-type", "application/json");
     request.body(body.to_string()).send().await.unwrap()
 }

@@ -451,6 +451,11 @@ impl World {
     }
 }
 
+/// A client that reaches this machine directly, even if the environment names a proxy.
+pub(crate) fn http_client() -> reqwest::Client {
+    reqwest::Client::builder().no_proxy().tls_certs_only([]).build().unwrap()
+}
+
 /// Waits for a condition, five seconds at most.
 pub(crate) async fn eventually(what: &str, condition: impl Fn() -> bool) {
     for _ in 0..1000 {
