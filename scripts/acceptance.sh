@@ -8,6 +8,7 @@ target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"
 . scripts/environment.sh
+. scripts/test_variables.sh
 suites=(simulator mesh engines cuda ecosystem packages)
 # A suite's parts. Those of `by_name` reproduce published figures, or need a former release's program.
 parts_of() {

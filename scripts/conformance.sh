@@ -8,6 +8,7 @@ mkdir -p "$target/conformance"
 target="$(cd "$target" && pwd)"
 installed="$target/conformance"
 . scripts/environment.sh
+. scripts/test_variables.sh
 
 packages=("$@")
 if [ ${#packages[@]} -eq 0 ]; then

@@ -1,13 +1,4 @@
-# Sourced.
-
-# The SDKs that tests use would send their requests for this machine to the user's proxy.
-if [ -n "${http_proxy:-}${HTTP_PROXY:-}${all_proxy:-}${ALL_PROXY:-}" ]; then
-  no_proxy="${no_proxy:-${NO_PROXY:-localhost}}"
-  [ "$no_proxy" = '*' ] || no_proxy+=,localhost,127.0.0.1,::1
-  export no_proxy NO_PROXY="$no_proxy"
-fi
-
-# environment FOLDER REQUIREMENTS: a virtual environment with what the file lists, made once.
+# Sourced. environment FOLDER REQUIREMENTS: a virtual environment with what the file lists, made once.
 environment() {
   local venv="$1" stamp="$1/.requirements"
   cmp -s "$2" "$stamp" && return

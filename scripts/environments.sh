@@ -3,6 +3,7 @@
 # packages as they are on PyPI. NAME: one of them; all if left out. Exit code 1: a job did not end.
 set -euo pipefail
 cd "$(dirname "$0")/.."
+. scripts/test_variables.sh
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target/environments"
 target="$(cd "$target" && pwd)"

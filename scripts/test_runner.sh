@@ -1,5 +1,6 @@
 # Sourced by test.sh and test_rest.sh: which of them runs a test, and how tests are compiled and reported.
 . scripts/machine.sh
+. scripts/test_variables.sh
 target="${CARGO_TARGET_DIR:-target}"
 mkdir -p "$target"
 target="$(cd "$target" && pwd)"

@@ -1,6 +1,6 @@
 """Every pair of features trains a step and exports what the node serves, or is refused by name.
 
-It needs the engines' Python, and `starling` in PATH. `make test-all` runs `Builtin`, and `make acceptance ONLY=pairs` runs `Images`.
+It needs the engines' Python, and `starling` in PATH. The acceptance part `slow` runs `Builtin`, and the part `pairs` runs `Images`.
 """
 
 import itertools

@@ -138,7 +138,8 @@ mod tests {
             let mut again = tokio::process::Command::new(std::env::current_exe().unwrap());
             again.args([&own_name, "--exact"]).env_remove("NO_PROXY").env_remove("no_proxy");
             // Nothing listens on the proxy's port.
-            let output = again.envs([(INNER, "1"), ("http_proxy", "http://127.0.0.1:1")]).output().await.unwrap();
+            again.envs(["http_proxy", "HTTP_PROXY"].map(|name| (name, "http://127.0.0.1:1")));
+            let output = again.env(INNER, "1").output().await.unwrap();
             let report = String::from_utf8_lossy(&output.stdout);
             assert!(report.contains("ok. 1 passed"), "{report}");
             return;
@@ -148,7 +149,7 @@ mod tests {
         tokio::spawn(async { axum::serve(listener, Router::new().route("/", get(async || "here"))).await });
         let answer = client_for(&url, Duration::from_secs(9)).unwrap().get(url.clone()).send().await.unwrap();
         assert_eq!(answer.text().await.unwrap(), "here");
-        Client::new().get(url).send().await.expect_err("the proxy is in use");
+        Client::builder().build().unwrap().get(url).send().await.expect_err("the proxy is in use");
     }
 
     #[test]

@@ -145,7 +145,7 @@ async fn the_model_is_all_that_a_sandbox_reaches() {
     // bash can open TCP connections; both ports belong to the node's own machine.
     let ask = |at: SocketAddr| format!("exec 3<>/dev/tcp/127.0.0.1/{} && echo ping >&3 && head -c 4 <&3", at.port());
     let body = format!(
-        "bash -c '{}; {}; {}' >&2; echo \" $OPENAI_BASE_URL\" >&2; exit 1",
+        "LC_ALL=C bash -c '{}; {}; {}' >&2; echo \" $OPENAI_BASE_URL\" >&2; exit 1",
         ask(model_at),
         ask(model_at),
         ask(other_at)
