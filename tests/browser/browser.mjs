@@ -78,7 +78,9 @@ const TYPES = {
 
 /** The browser, and what it gives back at the end. */
 export async function browser() {
-  const started = await chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--no-sandbox"] });
+  // Chromium would otherwise contact its update servers.
+  const loopbackOnly = ["--no-proxy-server", "--host-resolver-rules=MAP * ~NOTFOUND, EXCLUDE localhost, EXCLUDE 127.*"];
+  const started = await chromium.launch({ executablePath: process.env.CHROMIUM, args: ["--no-sandbox", ...loopbackOnly] });
   return {
     /** A window of its own for the node of `link`, with its own cookies. `expected` are errors that the test causes. */
     async open({ link = FACTS.link, width = 1280, dark = false, expected = [] } = {}) {
