@@ -129,15 +129,43 @@ async fn open() -> anyhow::Result<(Pool, String)> {
     Ok((Pool { honest: vec![mesh[2].id().parse()?], ticket: ticket.parse()?, mesh }, job))
 }
 
+/// Makes calls in `probe` until the volunteer has sampled one. The client chooses the server, and it learns of a trial
+/// from the leader's next announcement, which may come seconds after the volunteer's own status shows that trial.
+async fn await_routing_to(volunteer: &TestNode, probe: &Episode<'_>) -> anyhow::Result<()> {
+    let http = reqwest::Client::builder().no_proxy().timeout(LIMIT).build()?;
+    let call_and_read_metrics = async || {
+        probe.call(1, json!({})).await?;
+        anyhow::Ok(http.get(format!("{}/metrics", volunteer.http())).send().await?.text().await?)
+    };
+    until("the client sends a call to the volunteer", LIMIT, async || {
+        let page = call_and_read_metrics().await.map_err(|e| format!("{e:#}"))?;
+        let counter = page.lines().find(|line| line.starts_with("starling_generated_tokens_total"));
+        counter.filter(|line| !line.ends_with(" 0")).map(drop).ok_or_else(|| format!("{counter:?}"))
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn episodes_under_a_grammar_train_although_their_volunteer_stalls_in_the_twentieth_turn() -> anyhow::Result<()> {
     let (pool, job) = open().await?;
     let [leader, client, volunteer] = [0, 1, 2].map(|i| &pool.mesh[i]);
-    Episode::begin(client).await?.close("abort", json!({ "cause": "for the report" })).await?;
+    let mut begun = Vec::new();
+    let probe = loop {
+        let episode = Episode::begin(client).await?;
+        if episode.goes_to_volunteer_on_trial() {
+            break episode;
+        }
+        begun.push(episode);
+    };
+    await_routing_to(volunteer, &probe).await?;
+    probe.close("abort", json!({ "cause": "for the report" })).await?;
     let mut long = Vec::new();
     let mut rollouts = Vec::new();
     for nth in 0..EPISODES {
-        let episode = Episode::begin(client).await?;
+        let episode = match begun.pop() {
+            Some(episode) => episode,
+            None => Episode::begin(client).await?,
+        };
         if long.len() < 2 && episode.goes_to_volunteer_on_trial() {
             long.push(episode);
         } else {
