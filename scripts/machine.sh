@@ -18,10 +18,11 @@ memory_mib() {
   echo $((bytes >> 20))
 }
 
-# jobs_of MIB: the number of jobs of this size that the cores and the memory allow at once, and at least one.
+# jobs_of MIB [MAX]: the number of jobs of this size that the memory allows at once. It is at least one, and at most MAX,
+# which is the number of cores by default.
 jobs_of() {
-  local jobs=$(($(memory_mib) / $1))
-  [ "$jobs" -le "$(cores)" ] || jobs="$(cores)"
+  local jobs=$(($(memory_mib) / $1)) max="${2:-$(cores)}"
+  [ "$jobs" -le "$max" ] || jobs="$max"
   echo $((jobs > 0 ? jobs : 1))
 }
 

@@ -6,8 +6,11 @@ set -euo pipefail
 cd "$(dirname "$0")/.."
 . scripts/environment.sh
 . scripts/test_runner.sh
+# Many tests mostly wait, so one more test than there are cores keeps the cores busy. The slow tests mostly compute.
+threads_max="$(cores)"
+[ "${1:-}" = --slow ] || threads_max=$((threads_max + 1))
 # A test with vLLM and PyTorch takes up to 4 GiB.
-export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(jobs_of 4096)}"
+export NEXTEST_TEST_THREADS="${NEXTEST_TEST_THREADS:-$(jobs_of 4096 "$threads_max")}"
 PATH="$PATH:$target/nextest/bin"
 
 # Installs cargo-nextest into the target directory, unless the user has it.
