@@ -231,9 +231,9 @@ impl Shared {
         Arc::clone(self.links.lock().entry(node).or_insert_with(|| Arc::new(Link::new(node, &self.limits))))
     }
 
-    /// The link that bounds what `node` may ask. A request may be read just before its connection is noted, or after its
-    /// end: then the bounds are its own. They must not be noted either, as a link ends with its last connection, and the
-    /// peer would seem connected for ever.
+    /// The link that bounds what `node` may ask. A request may be read after its connection has ended: then the bounds
+    /// are its own. They must not be kept, as a link ends with its last connection, and the peer would seem connected for
+    /// ever.
     pub(crate) fn link_to_serve(&self, node: NodeId) -> Arc<Link> {
         self.link(node).unwrap_or_else(|| Arc::new(Link::new(node, &self.limits)))
     }

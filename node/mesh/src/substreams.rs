@@ -26,7 +26,7 @@ use std::future::{Ready, ready};
 use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Instant;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{SetOnce, mpsc, oneshot};
 
 /// Requests for substreams that wait at one connection: as many as may be in flight to a peer.
 const OPENS_BOUND: usize = 64;
@@ -64,8 +64,15 @@ pub(crate) enum OpenError {
 
 pub(crate) struct Behaviour {
     shared: Arc<Shared>,
-    /// Connections that other behaviours may still refuse, each with the clone of `Handler::live`.
-    made: HashMap<ConnectionId, (mpsc::Sender<OpenRequest>, Hold)>,
+    /// Connections that other behaviours may still refuse.
+    made: HashMap<ConnectionId, Unregistered>,
+}
+
+/// The counterparts of a [`Handler`]'s fields, until its connection is established.
+struct Unregistered {
+    opens: mpsc::Sender<OpenRequest>,
+    served: Hold,
+    registered: Arc<SetOnce<()>>,
 }
 
 impl Behaviour {
@@ -79,9 +86,11 @@ impl Behaviour {
             return Err(ConnectionDenied::new(why));
         }
         let ((send, opens), live) = (mpsc::channel(OPENS_BOUND), Hold::default());
-        self.made.insert(connection, (send, Arc::clone(&live)));
+        let registered = Arc::new(SetOnce::new());
+        let made = Unregistered { opens: send, served: Arc::clone(&live), registered: Arc::clone(&registered) };
+        self.made.insert(connection, made);
         let (shared, is_relayed) = (Arc::clone(&self.shared), is_relayed(at));
-        Ok(Handler { node, connection, is_relayed, shared, opens, open: true, live })
+        Ok(Handler { node, connection, is_relayed, shared, opens, open: true, live, registered })
     }
 }
 
@@ -125,7 +134,7 @@ impl NetworkBehaviour for Behaviour {
     fn on_swarm_event(&mut self, event: FromSwarm<'_>) {
         match event {
             FromSwarm::ConnectionEstablished(e) => {
-                if let (Some(node), Some((opens, served))) =
+                if let (Some(node), Some(Unregistered { opens, served, registered })) =
                     (node_id_of(&e.peer_id), self.made.remove(&e.connection_id))
                 {
                     let remote = match e.endpoint {
@@ -147,6 +156,7 @@ impl NetworkBehaviour for Behaviour {
                         called: Arc::default(),
                     });
                     self.shared.connections().open(node, tokio::time::Instant::now());
+                    let _ = registered.set(());
                 }
             }
             FromSwarm::ConnectionClosed(e) => {
@@ -185,6 +195,8 @@ pub(crate) struct Handler {
     open: bool,
     /// Each inbound stream holds a clone, and the connection's `Line`.
     live: Hold,
+    /// Set once the node's links and its table of connections have this connection.
+    registered: Arc<SetOnce<()>>,
 }
 
 type Reply = oneshot::Sender<Result<Stream, OpenError>>;
@@ -236,12 +248,18 @@ impl ConnectionHandler for Handler {
                     return;
                 }
                 let (shared, node, token) = (Arc::clone(&self.shared), self.node, Arc::clone(&self.live));
-                match kind {
-                    Kind::Call => shared.clone().spawn(calls::serve(shared, node, self.connection, stream, token)),
-                    Kind::Generate => shared.clone().spawn(streams::serve(shared, node, stream, token)),
-                    Kind::Relay => shared.clone().spawn(relay::serve(shared, node, self.connection, stream, token)),
-                    Kind::Relayed => {} // only asked for by this node
-                }
+                let (connection, registered) = (self.connection, Arc::clone(&self.registered));
+                self.shared.spawn(async move {
+                    // libp2p starts this handler before it reports the connection. A stream that was served before then
+                    // would not count as a use of the connection, which a full node might close.
+                    registered.wait().await;
+                    match kind {
+                        Kind::Call => calls::serve(shared, node, connection, stream, token).await,
+                        Kind::Generate => streams::serve(shared, node, stream, token).await,
+                        Kind::Relay => relay::serve(shared, node, connection, stream, token).await,
+                        Kind::Relayed => {} // only asked for by this node
+                    }
+                });
             }
             ConnectionEvent::FullyNegotiatedOutbound(FullyNegotiatedOutbound { protocol: (_, stream), info }) => {
                 let _ = info.send(Ok(stream)); // a caller that went away drops the stream

@@ -22,10 +22,14 @@ use starling_storage::MemoryStore;
 use starling_transport::Transport;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 use tokio::sync::{Mutex, broadcast};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
+use tracing::{Event, Metadata, Subscriber};
+use tracing_subscriber::layer::{Context, SubscriberExt};
+use tracing_subscriber::{Layer, registry};
 
 /// Held by each test here while it runs: sixty nodes leave another test too little of the processor.
 static ALONE: Mutex<()> = Mutex::const_new(());
@@ -33,6 +37,47 @@ static ALONE: Mutex<()> = Mutex::const_new(());
 /// A newcomer's connection replaces an idle one, and never one on which something runs.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_full_node_lets_newcomers_in_and_keeps_what_is_in_use() {
+    newcomers_meet_a_stream_in_use().await;
+}
+
+/// A connection's task runs before the driver has registered the connection. A stream that comes then is in use too.
+#[test]
+fn a_full_node_keeps_a_stream_that_came_before_its_connection_was_registered() {
+    let pause = PauseOnce::default();
+    let has_paused = Arc::clone(&pause.has_paused);
+    let runtime = tokio::runtime::Builder::new_multi_thread()
+        .worker_threads(2)
+        .enable_all()
+        // The subscriber is for this runtime's threads only, and stays until they end.
+        .on_thread_start(move || std::mem::forget(tracing::subscriber::set_default(registry().with(pause.clone()))))
+        .build();
+    runtime.unwrap().block_on(newcomers_meet_a_stream_in_use());
+    assert!(has_paused.load(Ordering::Relaxed), "libp2p no longer logs the event at which the driver should pause");
+}
+
+/// Pauses the first driver that accepts a connection, as a busy machine may. libp2p logs "Connection established" after
+/// it has started the connection's task and before it tells the behaviours.
+#[derive(Clone, Default)]
+struct PauseOnce {
+    has_paused: Arc<AtomicBool>,
+}
+
+impl<S: Subscriber> Layer<S> for PauseOnce {
+    // Each thread has its own registry, which could not close a span that another thread has opened.
+    fn enabled(&self, metadata: &Metadata<'_>, _: Context<'_, S>) -> bool {
+        metadata.is_event()
+    }
+
+    fn on_event(&self, event: &Event<'_>, _: Context<'_, S>) {
+        let fields = format!("{event:?}");
+        let has_accepted = fields.contains("Connection established") && fields.contains("Listener");
+        if has_accepted && !self.has_paused.swap(true, Ordering::Relaxed) {
+            tokio::task::block_in_place(|| std::thread::sleep(Duration::from_millis(500)));
+        }
+    }
+}
+
+async fn newcomers_meet_a_stream_in_use() {
     let _alone = ALONE.lock().await;
     let config = |seed| {
         let limits = Limits { connections: 4, ..Limits::default() };
