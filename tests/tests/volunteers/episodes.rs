@@ -183,6 +183,11 @@ async fn episodes_under_a_grammar_train_although_their_volunteer_stalls_in_the_t
     for (episode, has_read) in [(buffered, false), (streamed, true)] {
         let rollout = episode.end(2, leader).await?;
         let (before, twentieth) = rollout.turns.split_at(19);
+        let durations_ms: Vec<_> = before.iter().map(|turn| turn.duration_ms).collect();
+        ensure!(
+            tokens(before, is_of_volunteer) == tokens(before, |_| true),
+            "the episode left its volunteer before the stall; its turns took {durations_ms:?} ms"
+        );
         ensure!(tokens(before, is_of_volunteer) > 0 && tokens(twentieth, is_of_volunteer) == 0, "{:?}", rollout.turns);
         ensure!(twentieth.iter().all(|turn| turn.receipted().len() == turn.completion_len as usize), "{twentieth:?}");
         ensure!((tokens(twentieth, |receipt| receipt.vouched_for.is_some()) > 0) == has_read, "{twentieth:?}");
