@@ -15,10 +15,9 @@ pub struct StepGrammar {
     pub allowed_probability: Option<f64>,
     /// Tokens that the trainer got with their mask.
     pub masked_tokens: u64,
-    /// Tokens of invited servers that the trainer got without their mask, because the server runs an older release or
-    /// the replay failed.
+    /// Tokens that the trainer got without their mask, because their server signed no log-probabilities under it.
     pub unmasked_tokens: u64,
-    /// Tokens of volunteers that did not train, because the replay failed.
+    /// Tokens that did not train, because the replay failed.
     pub unchecked_tokens: u64,
     /// Number of different masks.
     pub distinct_masks: u64,
@@ -60,10 +59,9 @@ impl StepGrammar {
     #[must_use]
     pub fn warning(&self) -> Option<String> {
         Some(format!(
-            "the grammar of {} was not replayed ({}): {} trained without a mask, and {} of volunteers did not train",
+            "the grammar of {} was not replayed ({}), so {} did not train",
             count(self.failed_replays, "completion"),
             self.failure?,
-            count(self.unmasked_tokens, "token"),
             count(self.unchecked_tokens, "token"),
         ))
     }

@@ -130,7 +130,8 @@ impl Replay<'_> {
                 sample.loss_mask[at] = choices[position].is_some();
                 sample.behaviour_logprobs[at] = logprob;
                 figures.masked_tokens += u64::from(sample.loss_mask[at]);
-            } else if is_checked[at] {
+            } else if choices.is_none() {
+                // Over the whole vocabulary, a negative advantage would move probability to the forbidden tokens.
                 sample.loss_mask[at] = false;
                 figures.unchecked_tokens += 1;
             } else {

@@ -79,7 +79,7 @@ fn a_volunteer_that_ignores_the_grammar_or_marks_a_free_token_as_forced_is_refus
 }
 
 #[test]
-fn without_a_replay_invited_tokens_train_unmasked_and_volunteers_do_not_train() {
+fn without_a_replay_no_token_of_the_completion_trains() {
     let grammars = grammars();
     let asked = Cell::new(0);
     let is_out_of_time = &|| asked.replace(asked.get() + 1) > 2;
@@ -91,14 +91,10 @@ fn without_a_replay_invited_tokens_train_unmasked_and_volunteers_do_not_train() 
     ];
     for (failure, grammars, grammar, limits) in cases {
         let invited = sample_of(grammar, &COMPLETION);
-        let mut samples = vec![invited.clone(), of_volunteers(invited.clone())];
+        let mut samples = vec![invited.clone(), of_volunteers(invited)];
         let ReplayReport { figures, refused } = replay(grammars, &mut samples, limits);
-        assert_eq!(samples, [Sample { constrained: Vec::new(), masks: vec![None; 5], ..invited }]);
-        assert_eq!(refused, []);
-        let expected = format!(
-            "the grammar of 2 completions was not replayed ({failure}): 1 token trained without a mask, and 4 tokens of \
-             volunteers did not train"
-        );
+        assert_eq!((samples, refused, figures.unmasked_tokens), (vec![], vec![], 0));
+        let expected = format!("the grammar of 2 completions was not replayed ({failure}), so 8 tokens did not train");
         assert_eq!(figures.warning(), Some(expected));
     }
 }
