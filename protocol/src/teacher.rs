@@ -24,6 +24,12 @@ pub struct TeacherSpec {
     pub weight: f32,
     /// Whether rewards are only reported, and give no advantage.
     pub alone: bool,
+    /// The tokens that end the trained model's completions, if the teacher ends its own with others. Starling sets it.
+    #[serde(default)]
+    pub student_ends: Vec<u32>,
+    /// The tokens that end the teacher's completions in that case. Their probability counts for `student_ends`.
+    #[serde(default)]
+    pub teacher_ends: Vec<u32>,
 }
 
 impl TeacherSpec {

@@ -275,6 +275,8 @@ impl JobFile {
                 model: it.0.model.name().clone(),
                 weight: it.0.weight,
                 alone: it.0.alone,
+                student_ends: Vec::new(),
+                teacher_ends: Vec::new(),
             }),
             datasets: Vec::new(),
             warm_start: None,
