@@ -192,6 +192,9 @@ pub struct JobSettings {
     /// The node at which somebody stopped it, if that is recorded.
     #[serde(default)]
     pub stopped_by: Option<NodeId>,
+    /// Whether its loss has a KL penalty, without which the divergence from the reference policy is not measured.
+    #[serde(default)]
+    pub has_kl_penalty: bool,
 }
 
 /// A formula of a job, for people.
@@ -244,6 +247,7 @@ impl From<&JobState> for JobStatus {
                 resumes: job.spec.resumes.clone(),
                 submitted_by: job.spec.submitted_by,
                 stopped_by: job.stopped_by,
+                has_kl_penalty: job.spec.trainer.algorithm.kl.coefficient > 0.0,
             }),
         }
     }
