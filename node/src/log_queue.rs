@@ -49,7 +49,8 @@ fn append(path: &Path, line: &[u8]) -> io::Result<()> {
     if fs::metadata(path).is_ok_and(|file| file.len() > FILE_LEN_BYTES_MAX) {
         fs::rename(path, path.with_extension("previous.log"))?;
     }
-    OpenOptions::new().create(true).append(true).open(path)?.write_all(line)
+    let _exists = starling_machine::files::create_private(path);
+    OpenOptions::new().append(true).open(path)?.write_all(line)
 }
 
 /// Takes each write as one line, and never blocks.

@@ -268,6 +268,7 @@ async fn on_agents(client: &AdminClient, command: AgentCommand, json: bool) -> a
 }
 
 async fn run_node(data: &DataDir, args: &RunArgs, ticket: Option<Ticket>) -> anyhow::Result<()> {
+    data.make_private()?;
     let settings = RunSettings::new(args, Path::new(data.path())).map_err(BadInput::wrap)?;
     run::run(data.clone(), settings, ticket, starling_doctor::of_running_node(data.clone(), args.clone())).await
 }

@@ -1,5 +1,7 @@
 //! The node's folder: identity, store, admin token, and the running node's address.
 
+mod privacy;
+
 use crate::types::nodes::PauseOverride;
 use anyhow::{Context, anyhow, bail};
 use serde::{Deserialize, Serialize};
@@ -59,6 +61,14 @@ pub struct MeshFile {
     pub has_models: bool,
 }
 
+impl MeshFile {
+    /// Whether `node`, whose file this is, came with a public ticket and has not been invited since.
+    #[must_use]
+    pub fn is_of_volunteer(&self, node: NodeId) -> bool {
+        self.credential.is_none() && self.trusted.as_ref().is_some_and(|trusted| !trusted.contains(&node))
+    }
+}
+
 /// A value as hexadecimal digits: its signatures cover bytes that JSON would not keep.
 mod signed_text {
     use serde::{
@@ -93,7 +103,11 @@ impl DataDir {
                 None => bail!("--data: expected a directory, and this user has no home directory for a default"),
             },
         };
-        std::fs::create_dir_all(&path).with_context(|| format!("cannot make {}", path.display()))?;
+        if !path.is_dir() {
+            let parents = path.parent().map_or(Ok(()), std::fs::create_dir_all);
+            let made = parents.and_then(|()| files::create_private_directory(&path));
+            made.with_context(|| format!("cannot make {}", path.display()))?;
+        }
         Ok(Self(path))
     }
 
@@ -130,7 +144,7 @@ impl DataDir {
             Ok(_) | Err(_) => {}
         }
         let token = format!("st-{}", hex::encode(rand::random::<[u8; 24]>()));
-        self.write_whole(name, token.as_bytes(), files::create_private)?;
+        self.write_whole(name, token.as_bytes())?;
         Ok(token)
     }
 
@@ -286,29 +300,21 @@ impl DataDir {
         }
     }
 
-    /// Writes a JSON file into the directory, atomically.
+    /// Writes a JSON file into the directory, atomically. Only this user can read it.
     ///
     /// # Errors
     /// When it cannot be written.
     pub fn write_json(&self, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
-        self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes(), |path| File::create(path))
-    }
-
-    /// As [`Self::write_json`], for a file that only this user may read.
-    ///
-    /// # Errors
-    /// When it cannot be written.
-    pub fn write_private_json(&self, name: &str, value: &impl Serialize) -> anyhow::Result<()> {
-        self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes(), files::create_private)
+        self.write_whole(name, serde_json::to_string_pretty(value)?.as_bytes())
     }
 
     /// Writes the whole file or nothing: after a crash in the middle, or of the machine, the old file is there.
-    fn write_whole(&self, name: &str, bytes: &[u8], create: fn(&Path) -> std::io::Result<File>) -> anyhow::Result<()> {
+    fn write_whole(&self, name: &str, bytes: &[u8]) -> anyhow::Result<()> {
         // The temporary file has a fixed name, so that the next write replaces what a killed node left.
         let (tmp, path) = (self.0.join(format!("{name}.tmp")), self.0.join(name));
         let write = || {
             drop(std::fs::remove_file(&tmp));
-            let mut file = files::retrying(&tmp, || create(&tmp))?;
+            let mut file = files::retrying(&tmp, || files::create_private(&tmp))?;
             file.write_all(bytes)?;
             file.sync_all()?;
             drop(file);

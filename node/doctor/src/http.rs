@@ -27,7 +27,8 @@ enum Validity {
 
 pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let has_token = target.settings.http.token.is_some();
-    let who = if has_token { "callers need a key" } else { "only this machine reaches the port" };
+    let who =
+        if has_token { "callers need a key" } else { "only this machine reaches the port, and other users need a key" };
     let mut outcomes = vec![Outcome::Fine(who.into())];
     if let Some(file) = &target.args.http.tls_cert {
         outcomes.push(match validity(file, UnixTime::now()) {

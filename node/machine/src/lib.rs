@@ -9,6 +9,7 @@ pub mod awake;
 pub mod c_runtime;
 mod capability;
 pub mod child;
+pub mod connection_owner;
 mod control_groups;
 mod cpu_check;
 pub mod engines;

@@ -26,6 +26,7 @@ const PAUSE_BEAT: Duration = Duration::from_millis(100);
 /// # Errors
 /// When the folder or the key cannot be made or read.
 pub fn init(data: &DataDir, json: bool) -> anyhow::Result<()> {
+    data.make_private()?;
     let identity = Identity::load_or_create(data.path())?;
     data.admin_token()?;
     let v = json!({ "node": identity.node_id(), "peer_id": identity.peer_id().to_string(), "data": data.path() });

@@ -101,7 +101,7 @@ pub fn install(data: &DataDir, args: &InstallArgs, json: bool) -> anyhow::Result
     let program = text(autostart::program_as_called()?)?;
     let directory = std::path::absolute(data.path())?;
     let command = [program.as_str(), "--data", &text(&directory)?, "service", "run"];
-    data.write_private_json(FILE, &saved)?;
+    data.write_json(FILE, &saved)?;
     let entry = autostart::install(&command, &directory.join(LOG)).context("cannot install the service")?;
     let unsaved = unsaved_variables(&args.run);
     print(json, &json!({ "file": entry, "ticket_ends": ticket_ends, "unsaved_variables": unsaved }), || {

@@ -50,7 +50,7 @@ impl Drop for Server {
 
 /// An agent's HTTP client.
 #[derive(Clone, Debug)]
-pub(super) struct Agent(reqwest::Client);
+pub(super) struct Agent(pub(super) reqwest::Client);
 
 /// The fields of the gateway's answer to a begin that an agent needs.
 #[derive(Debug, Deserialize)]

@@ -2,7 +2,6 @@
 //! from the original, and another one scores them in 4 bits, so it works with every engine and needs memory for one model.
 
 use super::BenchArgs;
-use super::http::Agent;
 use super::report::{Better, Row};
 use super::size::{MODEL, Server, in_temporary_dir};
 use anyhow::{Context, ensure};
@@ -34,7 +33,7 @@ struct Sequence {
 
 async fn post(server: &Server, route: &str, body: Value) -> anyhow::Result<Value> {
     let url = format!("{}/v1/{route}", server.base()?);
-    Ok(serde_json::from_slice(&Agent::new()?.post(&url, None, body.to_string()).await?)?)
+    Ok(serde_json::from_slice(&server.agent()?.post(&url, None, body.to_string()).await?)?)
 }
 
 async fn sample(server: &Server, seed: usize) -> anyhow::Result<Sequence> {

@@ -3,20 +3,24 @@
 
 mod openapi;
 mod origin;
+mod own_user;
 mod permissions;
 pub mod settings;
 mod tls;
 
+pub use own_user::Keyless;
 pub use tls::Tls;
 
-use axum::Router;
 use axum::extract::Request;
 use axum::http::{HeaderValue, Method, StatusCode, Uri};
+use axum::middleware::AddExtension;
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
+use axum::{Extension, Router};
 use hyper::server::conn::http1;
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
+use own_user::Connection;
 use serde_json::json;
 use settings::HttpSettings;
 use std::sync::Arc;
@@ -26,6 +30,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tower::Layer;
 use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 
 /// Connections at a time; more wait in the kernel. Eight times the calls that are answered at a time, 8192 × some 20
@@ -44,9 +49,15 @@ pub fn guard(routes: Router, settings: &HttpSettings) -> Router {
     let app = routes
         .fallback(no_route)
         .method_not_allowed_fallback(no_method)
+        .layer(axum::middleware::from_fn_with_state(settings.keyless, own_user::mark))
         .layer(axum::middleware::from_fn_with_state(origins, origin::check));
     let app = if settings.cors.is_empty() { app } else { app.layer(cors(&settings.cors)) };
     starling_gateway::with_request_ids(app)
+}
+
+/// [`guard`] for the port of sandboxed agents. The node relays their connections, which would count as its own user's.
+pub fn guard_sandbox(routes: Router, settings: &HttpSettings) -> Router {
+    guard(routes, &HttpSettings { keyless: Keyless::Nobody, ..settings.clone() })
 }
 
 /// The node's own `routes` and `/openapi.json`, behind the check of their permissions.
@@ -128,6 +139,7 @@ async fn say_https(mut request: Request) -> Request {
 async fn connection(stream: TcpStream, tls: Option<Arc<Tls>>, app: Router, shutdown: CancellationToken) {
     // Each token is sent when it is sampled, in a packet of its own, which Nagle's algorithm would delay.
     let _ = stream.set_nodelay(true);
+    let app = Extension(Connection::of(&stream)).layer(app);
     let Some(tls) = tls else { return talk(stream, app, shutdown).await };
     match tokio::time::timeout(HANDSHAKE_MAX, tls.acceptor().accept(stream)).await {
         Ok(Ok(stream)) => talk(stream, app, shutdown).await,
@@ -136,7 +148,11 @@ async fn connection(stream: TcpStream, tls: Option<Arc<Tls>>, app: Router, shutd
     }
 }
 
-async fn talk(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static, app: Router, shutdown: CancellationToken) {
+async fn talk(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    app: AddExtension<Router, Connection>,
+    shutdown: CancellationToken,
+) {
     let connection = http1::Builder::new()
         .timer(TokioTimer::new())
         .header_read_timeout(HEAD_MAX)

@@ -1,6 +1,6 @@
 //! Options of the HTTP port, and the file with keys.
 
-use super::Tls;
+use super::{Keyless, Tls};
 use crate::config::listening;
 use crate::config::refusal::Refused;
 use anyhow::{Context, anyhow, bail, ensure};
@@ -33,6 +33,7 @@ pub struct HttpArgs {
     #[arg(long, value_name = "NAME")]
     pub http_host: Vec<String>,
     /// The bearer token that HTTP callers must send, unless they have an episode's key or a key from --http-keys.
+    /// Without it, programs of the node's own user need no key.
     #[arg(long, env = "STARLING_HTTP_TOKEN", hide_env_values = true)]
     pub http_token: Option<String>,
     /// A TOML file with additional API keys and the limits of each key; see docs/reference/http.md.
@@ -59,6 +60,8 @@ pub struct HttpSettings {
     pub hosts: Vec<String>,
     /// The token that callers without another key must bring.
     pub token: Option<String>,
+    /// The callers that need no key.
+    pub keyless: Keyless,
     /// Limits of each episode's key.
     pub episode_limits: KeyLimits,
     /// Keys of `--http-keys` that ask the models.
@@ -76,7 +79,17 @@ impl HttpSettings {
     #[must_use]
     pub fn open(listen: SocketAddr) -> Self {
         let (hosts, episode_limits, keys, metrics_keys, cors) = Default::default();
-        Self { listen, hosts, token: None, episode_limits, keys, metrics_keys, tls: None, cors }
+        Self {
+            listen,
+            hosts,
+            token: None,
+            keyless: Keyless::Anybody,
+            episode_limits,
+            keys,
+            metrics_keys,
+            tls: None,
+            cors,
+        }
     }
 
     /// Checks `args`.
@@ -119,7 +132,18 @@ impl HttpSettings {
             return Err(Refused::HttpWithoutToken
                 .mark(anyhow::anyhow!("--cors *: any page could use this node; --http-token is needed")));
         }
-        Ok(Self { listen, hosts, token: args.http_token.clone(), episode_limits, keys, metrics_keys, tls, cors })
+        let keyless = if args.http_token.is_some() { Keyless::Nobody } else { Keyless::OwnUser };
+        Ok(Self {
+            listen,
+            hosts,
+            token: args.http_token.clone(),
+            keyless,
+            episode_limits,
+            keys,
+            metrics_keys,
+            tls,
+            cors,
+        })
     }
 }
 

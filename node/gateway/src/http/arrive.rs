@@ -2,6 +2,7 @@
 //! the value that came.
 
 use super::limits::KeyUse;
+use super::permissions::Credential;
 use crate::api::{ApiError, anthropic, place, places};
 use crate::call::Caller;
 use crate::gateway::Gateway;
@@ -25,10 +26,10 @@ pub(super) const MESSAGES_FACTOR: usize = 4;
 /// Passes a request to its route with the whole body in memory. The body of an unknown caller is not read, as the route
 /// refuses it.
 pub(crate) async fn arrive(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
-    let (parts, body) = request.into_parts();
-    if parts.method != Method::POST || gateway.caller(&parts.headers).is_err() {
-        return next.run(Request::from_parts(parts, body)).await;
+    if request.method() != Method::POST || gateway.check_credential(Credential::ApiKey, &request).is_err() {
+        return next.run(request).await;
     }
+    let (parts, body) = request.into_parts();
     let (path, headers) = (parts.uri.path().to_owned(), parts.headers.clone());
     let is_message = path.contains("/v1/messages");
     let refuse = |error: ApiError| if is_message { anthropic::refuse(error, &headers) } else { error.into_response() };

@@ -8,13 +8,20 @@ use crate::episode::KEY_PREFIX;
 use crate::gateway::Gateway;
 use axum::Router;
 use axum::extract::{MatchedPath, Request};
-use axum::http::{HeaderMap, Method, StatusCode};
+use axum::http::{Method, StatusCode};
 use axum::middleware::{Next, from_fn};
 use axum::response::{IntoResponse, Response};
 use starling_protocol::permission::{Permission, Unauthorized};
 use starling_protocol::roster::{Level, Strangers};
 
-/// What the caller of a route must show.
+/// The extension of a request that needs a key even though the node has no HTTP token, because it is not known to come
+/// from the node's own user. The admin token then stands in for the HTTP token.
+#[derive(Clone, Copy, Debug)]
+pub struct NeedsKey;
+
+const ADMIN_TOKEN_FILE: &str = "the file `admin.token` in the node's data directory";
+
+/// What the caller of a route must show. "If the node has an HTTP token" includes requests with [`NeedsKey`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Credential {
     /// Nothing.
@@ -154,8 +161,9 @@ impl Gateway {
                 format!("{path} takes no {method}"),
             ));
         };
-        if let Err(e) = self.check_credential(rule.credential, request.headers()) {
-            return Err(Denied { lacks: Some(rule.credential), ..Denied::new(e.status, e.code, e.message) });
+        if let Err(e) = self.check_credential(rule.credential, request) {
+            let message = format!("{}: {}", e.message, self.where_to_get(rule.credential));
+            return Err(Denied { lacks: Some(rule.credential), ..Denied::new(e.status, e.code, message) });
         }
         // Whether a job trusts untrusted nodes changes from job to job, and is for the model's leader to say.
         let level = self.0.level.get().map_or(Level::Invited, |level| level());
@@ -166,28 +174,47 @@ impl Gateway {
         Err(Denied::new(StatusCode::FORBIDDEN, "permission_denied", why))
     }
 
-    fn check_credential(&self, credential: Credential, headers: &HeaderMap) -> Result<(), ApiError> {
-        let config = &self.0.config;
-        let is_exposed = config.http_token.is_some();
+    /// The remedy for a caller that lacks `credential`.
+    fn where_to_get(&self, credential: Credential) -> String {
+        let token = if self.0.config.http_token.is_some() { "the node's --http-token" } else { ADMIN_TOKEN_FILE };
+        match credential {
+            Credential::ApiKey => format!("the node's operator has one in --http-keys or in {token}"),
+            Credential::MetricsKey => format!("the node's operator has one there or in {token}"),
+            Credential::EpisodeKey => "it is `api_key` in the response to `POST /v1/episodes`".into(),
+            Credential::HttpToken | Credential::EpisodeKeyOrHttpToken => format!("its operator has it in {token}"),
+            Credential::AdminToken | Credential::AdminTokenIfExposed | Credential::None | Credential::Session => {
+                format!("its operator has it in {ADMIN_TOKEN_FILE}")
+            }
+        }
+    }
+
+    pub(super) fn check_credential(&self, credential: Credential, request: &Request) -> Result<(), ApiError> {
+        let (config, headers) = (&self.0.config, request.headers());
+        let is_exposed = config.http_token.is_some() || request.extensions().get::<NeedsKey>().is_some();
         // Hashes of similar keys differ everywhere, so the time of a comparison tells nothing about them.
         let given = bearer(headers).ok().flatten();
         let is_one_of = |keys: &[String]| given.is_some_and(|given| keys.iter().any(|key| hash(key) == hash(given)));
         let is_admin = || is_one_of(config.admin_token.as_slice());
         let has_token = || !is_exposed || is_one_of(config.http_token.as_slice()) || is_admin();
+        let is_callers = |key: &str| key.starts_with(KEY_PREFIX) || self.0.keys.contains_key(&hash(key));
         let (code, expected) = match credential {
             Credential::None | Credential::Session => return Ok(()),
-            Credential::ApiKey => return self.caller(headers).map(drop),
+            Credential::ApiKey if has_token() || given.is_some_and(is_callers) => {
+                return self.caller(headers).map(drop);
+            }
+            Credential::ApiKey if bearer(headers)?.is_none() => ("missing_api_key", "a key is required"),
+            Credential::ApiKey => ("invalid_api_key", "this node does not know the key"),
             Credential::EpisodeKey => match bearer(headers)? {
                 Some(key) if self.is_http_token(key) => return Ok(()),
                 Some(key) => return self.by_key(key).map(drop),
                 None => ("missing_api_key", "the episode's key is required"),
             },
             Credential::EpisodeKeyOrHttpToken if given.is_some_and(|key| key.starts_with(KEY_PREFIX)) => {
-                return self.check_credential(Credential::EpisodeKey, headers);
+                return self.check_credential(Credential::EpisodeKey, request);
             }
             Credential::HttpToken | Credential::EpisodeKeyOrHttpToken if has_token() => return Ok(()),
             Credential::HttpToken | Credential::EpisodeKeyOrHttpToken => {
-                ("admin_token_required", "this route needs the node's HTTP token (--http-token)")
+                ("admin_token_required", "this route needs the node's token")
             }
             Credential::MetricsKey if has_token() || is_one_of(&config.metrics_keys) => return Ok(()),
             Credential::MetricsKey => (

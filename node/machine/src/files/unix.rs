@@ -41,6 +41,12 @@ pub fn create_private_directory(path: &Path) -> io::Result<()> {
     fs::DirBuilder::new().recursive(true).mode(0o700).create(path)
 }
 
+/// Takes from all other users their access to a file or directory. A link is followed.
+pub fn make_private(path: &Path) -> io::Result<()> {
+    let mode = path.metadata()?.mode();
+    if is_open_to_others(path) { fs::set_permissions(path, Permissions::from_mode(mode & 0o700)) } else { Ok(()) }
+}
+
 /// Whether other users of the machine have access to the file.
 #[must_use]
 pub fn is_open_to_others(path: &Path) -> bool {

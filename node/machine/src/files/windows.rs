@@ -74,6 +74,10 @@ pub fn create_private(path: &Path) -> io::Result<File> {
 
 pub fn create_private_directory(path: &Path) -> io::Result<()> {
     fs::create_dir_all(path)?;
+    make_private(path)
+}
+
+pub fn make_private(path: &Path) -> io::Result<()> {
     acl::restrict_to_user(&with_access(WRITE_DAC).open(path)?)
 }
 

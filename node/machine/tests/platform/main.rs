@@ -2,5 +2,7 @@
 #![cfg(test)]
 
 mod children;
+#[cfg(not(target_os = "macos"))]
+mod connections;
 mod files;
 mod names;

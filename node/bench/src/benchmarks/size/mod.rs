@@ -8,7 +8,6 @@ mod training;
 mod trl;
 
 use super::BenchArgs;
-use super::http::Agent;
 use super::llama::{Ask, Llama};
 use super::machine::cores;
 use super::report::{Better, Row};
@@ -316,7 +315,7 @@ impl<'a> Bench<'a> {
 }
 
 async fn first_token(server: &mut Server) -> anyhow::Result<()> {
-    let agent = Agent::new()?;
+    let agent = server.agent()?;
     server.serves(0).await?;
     let call = json!({ "model": MODEL, "prompt": training::prompt(0, PROMPT_TOKENS), "max_tokens": 1 }).to_string();
     let complete = async |server: &Server, _: &AdminClient| {

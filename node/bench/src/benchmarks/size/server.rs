@@ -3,6 +3,7 @@
 use super::MODEL;
 use super::cgroup::Cgroup;
 use crate::benchmarks::BenchArgs;
+use crate::benchmarks::http::Agent;
 use anyhow::{Context, bail, ensure};
 use starling_api::client::AdminClient;
 use starling_api::data_dir::DataDir;
@@ -83,6 +84,12 @@ impl Server {
     /// The address of the node's HTTP server.
     pub(in crate::benchmarks) fn base(&self) -> anyhow::Result<String> {
         Ok(self.data.running()?.http)
+    }
+
+    /// An agent that sends the admin token where it has no other key, as some systems cannot tell the node who calls.
+    pub(in crate::benchmarks) fn agent(&self) -> anyhow::Result<Agent> {
+        let token = (reqwest::header::AUTHORIZATION, format!("Bearer {}", self.data.admin_token()?).parse()?);
+        Ok(Agent(starling_api::client::local_http().default_headers([token].into_iter().collect()).build()?))
     }
 
     pub(super) fn client(&self) -> anyhow::Result<AdminClient> {

@@ -2,11 +2,11 @@
 
 use super::server::Server;
 use super::{MODEL, SizeArgs};
-use crate::benchmarks::http::{Agent, Begun};
+use crate::benchmarks::http::Begun;
 use anyhow::{Context, ensure};
 use reqwest::StatusCode;
 use serde_json::json;
-use starling_api::client::{AdminClient, local_http};
+use starling_api::client::AdminClient;
 use starling_api::routes;
 use starling_api::types::jobs::StepsQuery;
 use starling_compute::TrainerConfig;
@@ -46,13 +46,13 @@ pub(super) async fn run(server: &mut Server, trainer: &TrainerConfig, size: &Siz
     let file = server.data.path().with_extension("toml");
     std::fs::write(&file, job)?;
     server.command(&["job", "submit", &file.to_string_lossy()]).await?;
-    let (agent, http, base) = (Agent::new()?, local_http().build()?, server.base()?);
+    let (agent, base) = (server.agent()?, server.base()?);
     let mut durations = Vec::new();
     for step in 0..steps {
         let (mut ending, mut completion) = (Instant::now(), Duration::ZERO);
         for (number, reward) in (2 * step..).zip(REWARDS) {
             let episode =
-                server.until("an episode", async |_: &Server, _: &AdminClient| begin(&http, &base).await).await?;
+                server.until("an episode", async |_: &Server, _: &AdminClient| begin(&agent.0, &base).await).await?;
             let (key, ids) = (Some(episode.api_key.as_str()), prompt(number + 1, size.prompt_tokens()));
             let call = json!({ "model": MODEL, "prompt": ids, "max_tokens": sampled_tokens }).to_string();
             let (url, end) = (format!("{base}/v1/completions"), format!("{base}/v1/episodes/{}/end", episode.episode));

@@ -8,7 +8,7 @@ use crate::benchmarks::size::{MODEL, Server, begin};
 use anyhow::{Context, ensure};
 use futures::future::try_join_all;
 use serde_json::{Map, Value, json};
-use starling_api::client::{AdminClient, local_http};
+use starling_api::client::AdminClient;
 use starling_api::routes;
 use starling_api::types::jobs::StepsQuery;
 use starling_protocol::step::StepMetrics;
@@ -64,13 +64,15 @@ impl Node {
     }
 
     pub(in crate::benchmarks) async fn step(&mut self, episodes: &[Episode]) -> anyhow::Result<Step> {
-        let (agent, http, base) = (Agent::new()?, local_http().build()?, self.server.base()?);
+        let (agent, base) = (self.server.agent()?, self.server.base()?);
         let (query, model) = (StepsQuery { from: self.steps + 1, flat: false }, MODEL.parse()?);
         let start = Instant::now();
         let mut leases = Vec::new();
         for _ in episodes {
             leases.push(
-                self.server.until("an episode", async |_: &Server, _: &AdminClient| begin(&http, &base).await).await?,
+                self.server
+                    .until("an episode", async |_: &Server, _: &AdminClient| begin(&agent.0, &base).await)
+                    .await?,
             );
         }
         let (this, agent, base) = (&*self, &agent, &base);

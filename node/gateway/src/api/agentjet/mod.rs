@@ -18,13 +18,13 @@ mod refusal;
 
 use crate::gateway::Gateway;
 use crate::http::{arrive, bearer};
-use crate::permissions::{Credential, Denied, Rule};
+use crate::permissions::{Credential, Denied, NeedsKey, Rule};
 use async_trait::async_trait;
 use axum::Router;
 use axum::body::Bytes;
 use axum::extract::{FromRequest, Path, Request, State};
 use axum::http::header::{AUTHORIZATION, HeaderValue, WARNING};
-use axum::http::{Extensions, StatusCode, Uri};
+use axum::http::{StatusCode, Uri};
 use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{any, get, post};
@@ -157,9 +157,9 @@ fn refuse(denied: Denied, _: &Request) -> Response {
     let how = "use http://HOST:PORT/agentjet/TOKEN as the server's URL";
     match denied.lacks {
         Some(Credential::AdminToken | Credential::AdminTokenIfExposed) => {
-            Refusal::new(StatusCode::FORBIDDEN, format!("this route needs the node's admin token: {how}"))
+            Refusal::new(StatusCode::FORBIDDEN, format!("{}; {how}", denied.message))
         }
-        Some(_) => Refusal::unauthorized(format!("this node asks for its token: {how}")),
+        Some(_) => Refusal::unauthorized(format!("{}; {how}", denied.message)),
         None => Refusal::new(denied.status, denied.message),
     }
     .into_response()
@@ -208,7 +208,9 @@ async fn unwrap_token(
     }
     *request.uri_mut() = uri;
     // The outer route's parameters would count as the inner one's.
-    *request.extensions_mut() = Extensions::new();
+    if let Some(needs_key) = std::mem::take(request.extensions_mut()).remove::<NeedsKey>() {
+        request.extensions_mut().insert(needs_key);
+    }
     let Ok(response) = inner.oneshot(request).await;
     Ok(response.into_response())
 }
