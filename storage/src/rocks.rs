@@ -72,6 +72,9 @@ pub struct RocksOptions {
     /// consumed set go on. Default: no limit but the disk. The size is measured once a second, so the writes of one
     /// second may exceed the limit.
     pub quota_bytes: Option<u64>,
+    /// Without a quota: whether the store grows beyond 256 MiB only while a tenth of the disk stays free, as on a machine
+    /// that is lent to others. Default false.
+    pub leaves_a_tenth: bool,
 }
 
 impl Default for RocksOptions {
@@ -84,6 +87,7 @@ impl Default for RocksOptions {
             open_files_max: 128,
             disk_reserve_bytes: 128 << 20,
             quota_bytes: None,
+            leaves_a_tenth: false,
         }
     }
 }
@@ -107,6 +111,8 @@ pub struct RocksStore {
     read_only: bool,
     disk_reserve_bytes: u64,
     quota_bytes: Option<u64>,
+    /// The part of the disk that stays free if there is no quota.
+    spared_bytes: Option<u64>,
     used: Mutex<Used>,
 }
 
@@ -144,6 +150,8 @@ impl RocksStore {
             db,
             files: FileDir::of_store(&path),
             cache,
+            // Some virtual file systems report no size.
+            spared_bytes: disk::total_bytes(&path).ok().filter(|_| options.leaves_a_tenth).map(|total| total / 10),
             path,
             read_only: false,
             disk_reserve_bytes: options.disk_reserve_bytes,
@@ -182,6 +190,7 @@ impl RocksStore {
             read_only: true,
             disk_reserve_bytes: 0,
             quota_bytes: None,
+            spared_bytes: None,
             used: Mutex::default(),
         };
         store.check_or_write_format()?;
@@ -256,11 +265,17 @@ impl RocksStore {
             source,
         })?;
         let disk = free_bytes.saturating_sub(self.disk_reserve_bytes) / times;
-        let quota = match self.quota_bytes {
+        let quota = match self.quota(free_bytes)? {
             Some(quota_bytes) => quota_bytes.saturating_sub(self.used_bytes()?),
             None => u64::MAX,
         };
         Ok(disk.min(quota))
+    }
+
+    /// The most that the store may take up while the disk has `free_bytes`.
+    fn quota(&self, free_bytes: u64) -> Result<Option<u64>, StoreError> {
+        let (None, Some(spared_bytes)) = (self.quota_bytes, self.spared_bytes) else { return Ok(self.quota_bytes) };
+        Ok(Some(disk::quota_sparing(spared_bytes, self.used_bytes()?, free_bytes)))
     }
 
     fn write_error(&self, operation: &'static str, e: rocksdb::Error) -> StoreError {
@@ -288,7 +303,7 @@ impl RocksStore {
         if free_bytes.saturating_sub(2 * put_bytes) < reserve_bytes {
             return Err(StoreError::DiskFull { path: self.path.clone(), free_bytes, reserve_bytes });
         }
-        if let Some(quota_bytes) = self.quota_bytes.filter(|_| puts_bulk) {
+        if puts_bulk && let Some(quota_bytes) = self.quota(free_bytes)? {
             let used_bytes = self.used_bytes()?;
             if used_bytes + put_bytes > quota_bytes {
                 return Err(StoreError::QuotaReached { path: self.path.clone(), used_bytes, quota_bytes });

@@ -72,7 +72,7 @@ fn read(target: &Target) -> Facts {
             let weights = models.filter_map(|status| status.weights).map(|weights| weights.len_bytes).max();
             (try_out(node.core.store()), weights.unwrap_or_default())
         }
-        None => (try_new(folder, &target.settings), needed_before(target)),
+        None => (try_new(folder, target), needed_before(target)),
     };
     match tried {
         Ok((room, sync)) => Facts { room: room.map(Ok), needed_bytes, sync: Some(sync), ..facts },
@@ -106,10 +106,7 @@ fn trained_bytes(dtype: WeightDtype) -> u64 {
 }
 
 /// A store of its own in the folder, as the node's may be in use or broken.
-fn try_new(
-    folder: &Path,
-    settings: &starling_daemon::config::settings::RunSettings,
-) -> Result<(Option<u64>, Duration), WriteError> {
+fn try_new(folder: &Path, target: &Target) -> Result<(Option<u64>, Duration), WriteError> {
     let beside = tempfile::Builder::new().prefix(".doctor-").tempdir_in(folder)?;
     let sync = fastest(|bytes| {
         let mut file = File::create(beside.path().join("probe"))?;
@@ -120,7 +117,9 @@ fn try_new(
     if sync > SYNC_MAX {
         return Ok((None, sync));
     }
-    let options = RocksOptions { quota_bytes: settings.store_quota_bytes, ..RocksOptions::default() };
+    let leaves_a_tenth = target.ticket.as_ref().is_some_and(|ticket| ticket.invite.is_none());
+    let options =
+        RocksOptions { quota_bytes: target.settings.store_quota_bytes, leaves_a_tenth, ..RocksOptions::default() };
     let store = RocksStore::open(beside.path().join("store"), &options)?;
     try_out(&store)
 }

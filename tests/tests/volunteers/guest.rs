@@ -4,7 +4,7 @@ use super::{LIMIT, Pool, tokens_of};
 use crate::engines::finish;
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
-use starling_tests::{MODEL, Role, TestNode, patience, starling, until};
+use starling_tests::{MODEL, Role, TestMesh, TestNode, patience, starling, starling_binary, until};
 use std::time::{Duration, Instant};
 
 const PAUSES_WITHIN: Duration = Duration::from_secs(5);
@@ -195,5 +195,39 @@ async fn credit_outlasts_jobs_restarts_and_leaders_and_reaches_the_model_card() 
     ensure!(log.contains("credit.json is damaged") && !log.contains("not authorized"), "{log}");
     ensure!(status["doing"].to_string().contains("waits for a job"), "{status}");
     pool.mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_volunteer_leaves_a_tenth_of_its_disk_free_unless_it_has_a_quota() -> anyhow::Result<()> {
+    let apart = || {
+        let mut command = tokio::process::Command::new("unshare");
+        command.args(["--map-root-user", "--mount"]).kill_on_drop(true);
+        command
+    };
+    if !apart().arg("true").status().await.is_ok_and(|status| status.success()) {
+        starling_fixtures::skip("this machine allows no mount namespace");
+        return Ok(());
+    }
+    let mut mesh = TestMesh::new("guest-disk")?;
+    mesh.add("owner", Role::Server).await?;
+    let script = r#"mount -t tmpfs -o size=100g starling-test "$STARLING_DATA" || exit
+        mkfifo "$STARLING_DATA/input"
+        "$0" join "$@" --role server --http 127.0.0.1:0 --threads 1 --stop-on-stdin-eof < "$STARLING_DATA/input" &
+        exec 3> "$STARLING_DATA/input"
+        until "$0" status > /dev/null; do kill -0 $! || exit; done
+        "$0" doctor; exec 3>&-; wait"#;
+    for (kind, options, capacity) in [
+        (&["--strangers"][..], &[][..], "capacity for 90.0 GiB"),
+        (&["--strangers"], &["--store-quota", "95GiB"], "capacity for 95.0 GiB"),
+        (&[], &[], "capacity for 99.9 GiB"),
+    ] {
+        let (data, ticket) = (tempfile::tempdir()?, mesh[0].cli(&[&["ticket"], kind].concat()).await?.stdout);
+        let mut shell = apart();
+        shell.args(["sh", "-c", script]).arg(starling_binary()?).arg(ticket.trim()).args(options);
+        let output = shell.env("STARLING_DATA", data.path()).output().await?;
+        ensure!(String::from_utf8_lossy(&output.stdout).contains(capacity), "{capacity}: {output:?}");
+    }
+    mesh.passed();
     Ok(())
 }
