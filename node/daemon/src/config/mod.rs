@@ -1,5 +1,6 @@
 //! The options of a node, and the checked settings that they become.
 
+pub(crate) mod agent_name;
 pub mod args;
 pub mod device;
 pub mod external;
