@@ -520,7 +520,7 @@ pub enum ModelCommand {
     /// Drop a model: its jobs stop, and its weights are deleted on all nodes. Save them first with `starling checkpoint
     /// export`.
     ///
-    /// The model's name remains reserved, so that a node that was offline cannot bring the model back.
+    /// Only the model's owners may drop it. Its name remains reserved, so that a node that was offline cannot bring the model back.
     #[command(after_help = "Example:\n  starling model drop planner-7b")]
     Drop {
         /// The model's name.
@@ -614,6 +614,7 @@ pub enum CheckpointCommand {
         name: String,
     },
     /// Remove a pin. The version's weights are deleted, unless it is among the newest five or has another pin.
+    /// Only the model's owners may remove a pin that another node has set.
     #[command(after_help = "Example:\n  starling checkpoint unpin starling-byte before-dapo")]
     Unpin {
         /// The model's name.

@@ -69,8 +69,12 @@ impl ModelState {
     pub fn kept_versions(&self) -> Vec<(CheckpointKind, PinnedVersion)> {
         let first_job = self.jobs.iter().find(|job| job.steps > 0).filter(|_| self.fork.is_none());
         let base = self.reference.as_ref().filter(|reference| first_job.is_some_and(|job| job.job == reference.job));
-        let base =
-            base.map(|it| PinnedVersion { version: PolicyVersion(0), weights: it.weights.clone(), adapters: None });
+        let base = base.map(|it| PinnedVersion {
+            version: PolicyVersion(0),
+            weights: it.weights.clone(),
+            adapters: None,
+            pinned_by: None,
+        });
         let others = self.checkpoints.iter().map(|kept| (kept.kind, kept.weights.clone()));
         base.map(|base| (CheckpointKind::Base, base)).into_iter().chain(others).collect()
     }

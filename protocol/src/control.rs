@@ -270,7 +270,7 @@ impl ModelState {
     #[must_use]
     pub fn current_version(&self) -> Option<PinnedVersion> {
         let adapters = self.made_by_adapters().cloned();
-        Some(PinnedVersion { version: self.version, weights: self.weights.clone()?, adapters })
+        Some(PinnedVersion { version: self.version, weights: self.weights.clone()?, adapters, pinned_by: None })
     }
 
     /// Task sets of the jobs that are not over, with their indexes.

@@ -110,7 +110,7 @@ impl BranchSummary {
     pub fn of_status(status: ModelStatus, roster: Roster) -> Self {
         let adapters = status.weights_delta.filter(|delta| status.reference.as_ref() == Some(&delta.base));
         let newest = status.version.zip(status.weights);
-        let newest = newest.map(|(version, weights)| PinnedVersion { version, weights, adapters });
+        let newest = newest.map(|(version, weights)| PinnedVersion { version, weights, adapters, pinned_by: None });
         let jobs =
             status.jobs.iter().map(|job| (job.job, JobProgress::new(job.end.as_ref(), job.failure.is_some(), None)));
         Self {

@@ -1,6 +1,6 @@
 //! Pinned versions: weights that a model keeps under a name, however many steps follow.
 
-use crate::ids::{JobId, PolicyVersion};
+use crate::ids::{JobId, NodeId, PolicyVersion};
 use crate::manifest::{DeltaManifest, Manifest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -34,6 +34,9 @@ pub struct PinnedVersion {
     pub weights: Manifest,
     /// Its LoRA adapters with their base.
     pub adapters: Option<DeltaManifest>,
+    /// The node at which a user pinned it, which may remove the pin again. Owners may remove any pin.
+    #[serde(default)]
+    pub pinned_by: Option<NodeId>,
 }
 
 impl PinnedVersion {
@@ -115,13 +118,16 @@ impl Pins {
     pub(crate) fn set(&mut self, name: &str, pin: Option<&PinnedVersion>) -> Result<bool, PinError> {
         let Some(pin) = pin else { return Ok(self.0.remove(name).is_some()) };
         self.check(name, pin.version)?;
+        // Whoever repeats a pin must not get the right to remove it.
+        let pinned_by = self.0.get(name).map_or(pin.pinned_by, |first| first.pinned_by);
+        let pin = PinnedVersion { pinned_by, ..pin.clone() };
         let before = self.0.insert(name.into(), pin.clone());
         if self.automatic().count() > BEST_PINS_MAX {
             let others = self.automatic().filter(|(other, _)| *other != name);
             let oldest = others.min_by_key(|(_, pin)| pin.version).map(|(name, _)| name.clone());
             self.0.remove(&oldest.unwrap_or_default());
         }
-        Ok(before.as_ref() != Some(pin))
+        Ok(before != Some(pin))
     }
 
     pub(crate) fn retain(&mut self, stays: impl Fn(PolicyVersion) -> bool) {
@@ -134,7 +140,12 @@ mod tests {
     use super::*;
 
     fn pin(version: u64) -> PinnedVersion {
-        PinnedVersion { version: PolicyVersion(version), weights: Manifest::of(&version.to_be_bytes()), adapters: None }
+        PinnedVersion {
+            version: PolicyVersion(version),
+            weights: Manifest::of(&version.to_be_bytes()),
+            adapters: None,
+            pinned_by: None,
+        }
     }
 
     #[test]

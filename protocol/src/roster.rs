@@ -224,6 +224,33 @@ impl Roster {
         roster
     }
 
+    /// The roster as `node` may see it. An untrusted node must know whose word counts and which invitations have ended,
+    /// but not who invited whom.
+    #[must_use]
+    pub fn shown_to(&self, node: NodeId) -> Self {
+        let mut roster = self.clone();
+        if !self.has(node) {
+            let unknown = Member { by: NodeId::default(), grant: None, since: Timestamp(0) };
+            roster.members.values_mut().for_each(|member| *member = unknown);
+            roster.grants.values_mut().for_each(|grant| grant.by = unknown.by);
+        }
+        roster
+    }
+
+    /// The invited nodes that joined with `grant`, and those that they have invited since.
+    #[must_use]
+    pub fn joined_with(&self, grant: GrantId) -> BTreeMap<NodeId, Member> {
+        let mut found = BTreeMap::new();
+        loop {
+            let came = |member: &Member| member.grant == Some(grant) || found.contains_key(&member.by);
+            let all: BTreeMap<_, _> = self.members.iter().filter(|(_, m)| came(m)).map(|(n, m)| (*n, *m)).collect();
+            if all.len() == found.len() {
+                return all;
+            }
+            found = all;
+        }
+    }
+
     /// Keeps only the nodes that `other` has too, and bans those that `other` bans.
     pub fn restrict_to(&mut self, other: &Self) {
         self.owners.retain(|node| other.owners.contains(node));

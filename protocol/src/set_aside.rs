@@ -34,7 +34,12 @@ impl SetAside {
     /// The version with the way to its weights.
     #[must_use]
     pub fn as_pin(&self) -> PinnedVersion {
-        PinnedVersion { version: self.version, weights: self.weights.clone(), adapters: self.adapters.clone() }
+        PinnedVersion {
+            version: self.version,
+            weights: self.weights.clone(),
+            adapters: self.adapters.clone(),
+            pinned_by: None,
+        }
     }
 
     /// The manifests whose chunks must not get lost.

@@ -1,5 +1,8 @@
 //! Who may do what, with real nodes: tickets that invite, one that leaks, and an owner whose machine is lost.
 
+mod accounts;
+mod secrecy;
+
 use crate::test_peer::TestPeer;
 use anyhow::{Context, ensure};
 use serde_json::Value;
@@ -71,7 +74,13 @@ async fn a_leaked_ticket_takes_one_command_and_a_private_mesh_none() -> anyhow::
         if roster["members"][mesh[thief].id()]["grant"].is_string() { Ok(()) } else { Err(roster.to_string()) }
     })
     .await?;
-    let (message, _) = run(&mesh[0], &["revoke", &leaked, "--since", "1h"]).await?;
+    // The revocation names who has used the ticket, and the command that bans them.
+    let (_, advice) = run(&mesh[0], &["revoke", &leaked]).await?;
+    ensure!(advice.contains(&mesh[thief].id()[..16]) && !advice.contains(&mesh[1].id()[..16]), "{advice}");
+    let command = advice.split('`').nth(1).context("a command")?.strip_prefix("starling revoke ");
+    let (grant, since) = command.and_then(|words| words.split_once(" --since ")).context(advice.clone())?;
+    let (message, advice) = run(&mesh[0], &["revoke", grant, "--since", since.trim_matches('"')]).await?;
+    ensure!(!advice.contains("came through it"), "{advice}");
     ensure!(
         message.contains("is revoked, and these nodes are banned") && message.contains(&mesh[thief].id()[..16]),
         "{message}"

@@ -34,7 +34,7 @@ async fn a_model_is_moved_and_dropped_while_it_trains() -> anyhow::Result<()> {
     let refused = mesh[0].cli(&["model", "move", MODEL, "nobody"]).await?;
     ensure!(refused.stderr.contains("expected the id of a live server"), "{}", refused.stderr);
     let stranger = mesh[3].cli(&["model", "drop", MODEL]).await?;
-    ensure!(stranger.stderr.contains("`deployers`"), "a client that nobody trusts: {}", stranger.stderr);
+    ensure!(stranger.stderr.contains("only an owner"), "a client that nobody trusts: {}", stranger.stderr);
     mesh[0].cli_json(&["model", "drop", MODEL]).await?;
     until("no node knows the model any more", LIMIT, async || {
         for node in mesh.nodes() {
@@ -49,6 +49,36 @@ async fn a_model_is_moved_and_dropped_while_it_trains() -> anyhow::Result<()> {
     let again = mesh.submit(0, &Job::tiny("again", 1)).await;
     let why = format!("{:#}", again.err().context("the name stays taken")?);
     ensure!(why.contains("was dropped"), "{why}");
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_invited_node_removes_its_own_pins_and_copies_and_nothing_of_the_owners() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("owners")?;
+    mesh.add("owner", Role::Server).await?;
+    let laptop = mesh.add("laptop", Role::rust_agent(4)?).await?;
+    mesh.submit(0, &Job::tiny("owners", 1)).await?;
+    mesh.reach(1, LIMIT).await?;
+    mesh[0].cli_json(&["checkpoint", "pin", MODEL, "kept"]).await?;
+    // This makes the laptop one of the job's deployers.
+    mesh.submit(laptop, &Job::tiny("laptops", 1)).await?;
+    mesh.reach(2, LIMIT).await?;
+    let laptop = &mesh[laptop];
+    laptop.cli_json(&["checkpoint", "pin", &format!("{MODEL}@1"), "kept"]).await?;
+    for command in [&["model", "drop", MODEL][..], &["checkpoint", "unpin", MODEL, "kept"]] {
+        let refused = laptop.cli(command).await?;
+        let why = &refused.stderr;
+        ensure!(refused.code == Some(1) && why.contains("only an owner") && why.contains("owner import"), "{why}");
+    }
+    for (name, remover) in [("own", laptop), ("others", &mesh[0])] {
+        laptop.cli_json(&["checkpoint", "pin", MODEL, name]).await?;
+        remover.cli_json(&["checkpoint", "unpin", MODEL, name]).await?;
+    }
+    laptop.cli_json(&["model", "copy", MODEL, "copy"]).await?;
+    laptop.cli_json(&["model", "drop", "copy"]).await?;
+    let pins = mesh[0].admin(&format!("/models/{MODEL}")).await?["pins"].take();
+    ensure!(pins == json!({ "kept": 1 }), "{pins}");
     mesh.passed();
     Ok(())
 }

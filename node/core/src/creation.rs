@@ -138,7 +138,7 @@ impl NodeCore {
             }
         }
         self.place_on_second(&seed.model, seed.weights.hash, with_training_state(&seed)).await?;
-        self.found_model(seed).await
+        self.found_model(seed, asker.unwrap_or(self.node())).await
     }
 }
 

@@ -98,6 +98,8 @@ struct DirectoryEntry {
     voters: Vec<NodeId>,
     /// Whether this node's log or a confirmed report says that the model was dropped.
     is_drop_confirmed: bool,
+    /// Whether this node has heard of a job that takes untrusted nodes. Between such jobs the model stays listed.
+    was_open: bool,
 }
 
 impl std::fmt::Debug for Models {
@@ -178,7 +180,7 @@ impl Models {
         let term = |a: &ModelAnnouncement| a.leader.map_or(Term(0), |(_, t)| t);
         let rank = |a: &ModelAnnouncement| (a.branch, term(a), a.version);
         let (model, heard, is_drop_confirmed) = (a.model.clone(), Instant::now(), a.dropped && is_confirmed);
-        let prevails = self.prevails_by_life(from, &a);
+        let (prevails, is_open) = (self.prevails_by_life(from, &a), a.strangers().may_serve());
         let mut known = self.lock();
         let is_full = known.len() >= MODELS_MAX;
         match known.get_mut(&model) {
@@ -206,6 +208,7 @@ impl Models {
                 a.checks_strangers |= old.announced.checks_strangers && a.running_job == old.announced.running_job;
                 a.volunteers = a.volunteers.or_else(|| old.announced.volunteers.take());
                 old.is_drop_confirmed |= is_drop_confirmed;
+                old.was_open |= is_open;
                 (old.announced, old.from) = (a, from);
             }
             None if is_full => {
@@ -214,7 +217,10 @@ impl Models {
             }
             None => {
                 let voters = a.voters.clone();
-                known.insert(model.clone(), DirectoryEntry { announced: a, heard, from, voters, is_drop_confirmed });
+                known.insert(
+                    model.clone(),
+                    DirectoryEntry { announced: a, heard, from, voters, is_drop_confirmed, was_open: is_open },
+                );
             }
         }
         drop(known);
@@ -297,10 +303,22 @@ impl Models {
         reply.inspect_err(|error| tracing::debug!(peer = %peer.short(), error, "cannot ask for models")).ok()
     }
 
-    /// The mesh's models, by name.
+    /// The mesh's models, by name. A node that came with a public ticket lists only those that take volunteers.
     #[must_use]
     pub fn list(&self) -> Vec<ModelAnnouncement> {
+        self.reported().into_iter().filter(|a| !a.dropped).collect()
+    }
+
+    /// [`Self::list`] with the models that it hides, whose names must not be shown.
+    #[must_use]
+    pub fn with_private(&self) -> Vec<ModelAnnouncement> {
         self.matching(|a| !a.dropped)
+    }
+
+    /// Whether `model` is one whose name this node does not show.
+    #[must_use]
+    pub fn is_private(&self, model: &ModelName) -> bool {
+        self.authorization.is_outsider(model) && !self.lock().get(model).is_some_and(|k| k.was_open)
     }
 
     /// The models that have a running job, by name.
@@ -319,10 +337,10 @@ impl Models {
         (!known.is_empty()).then(|| known.values().any(|k| !k.announced.dropped))
     }
 
-    /// The mesh's models with those that were dropped, so that other nodes hear of the end.
+    /// [`Self::list`] with the models that were dropped.
     #[must_use]
     pub fn reported(&self) -> Vec<ModelAnnouncement> {
-        self.matching(|_| true)
+        self.matching(|_| true).into_iter().filter(|a| !self.is_private(&a.model)).collect()
     }
 
     /// The newest announcement of `model`; `None` if it was dropped.

@@ -416,17 +416,22 @@ impl NodeCore {
         if self.services.models.get(model).is_some() || self.services.groups.has_replica(model) {
             return Err(CreateModelError::Exists(model.clone()));
         }
-        if self.services.models.reported().len() >= MODELS_MAX || self.services.groups.has_created_too_many() {
+        if self.services.models.matching(|_| true).len() >= MODELS_MAX || self.services.groups.has_created_too_many() {
             return Err(CreateModelError::TooMany(model.clone()));
         }
         Ok(())
     }
 
-    /// Starts the group of a new model, whose files are durable. Its first entry is the whole model.
-    pub(crate) async fn found_model(self: &Arc<Self>, seed: ModelSeed) -> Result<(), CreateModelError> {
+    /// Starts the group of a new model, whose files are durable. Its first entry is the whole model. `creator` has
+    /// asked for the model, and becomes one of its owners.
+    pub(crate) async fn found_model(
+        self: &Arc<Self>,
+        seed: ModelSeed,
+        creator: NodeId,
+    ) -> Result<(), CreateModelError> {
         let ModelSeed { ref model, weights, files, fork, .. } = seed;
         let live = self.services.membership.live();
-        let roster = self.services.authorization.found(model, (self.services.clock)(), &live);
+        let roster = self.services.authorization.found(model, creator, (self.services.clock)(), &live);
         let (layout, founded) = (weights.layout(), roster.clone());
         let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files, roster, fork };
         for tries_left in (0..VOTERS_MAX).rev() {

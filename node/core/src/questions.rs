@@ -6,7 +6,7 @@ use crate::runtime::{Stopped, blocking};
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::job::JobSpec;
-use starling_protocol::roster::RosterError;
+use starling_protocol::roster::{Roster, RosterError};
 use starling_protocol::step::StepSummary;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, HAVE_MAX, ModelsCall, ModelsReply, Service, Unreached};
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
@@ -222,7 +222,7 @@ impl NodeCore {
         let mut reply = ModelsReply { now: (self.clock())(), ..ModelsReply::default() };
         match call {
             ModelsCall::List => {
-                reply.models = self.models().reported();
+                reply.models = self.models().matching(|_| true);
                 reply.decisions = self.authorization().interim().map(|i| i.decisions().to_vec()).unwrap_or_default();
             }
             ModelsCall::Decided(decision) => {
@@ -238,7 +238,11 @@ impl NodeCore {
                     return Err(InboundError::Unavailable(why.to_string()));
                 }
             }
-            ModelsCall::Roster(model) => reply.roster = self.authorization().roster(&model).map(|r| (*r).clone()),
+            ModelsCall::Roster(model) => {
+                // A node outside the roster has only the copy for untrusted nodes, which a member must not take.
+                let is_passed_on = |roster: &Arc<Roster>| roster.has(self.node()) || !roster.has(from);
+                reply.roster = self.authorization().roster(&model).filter(is_passed_on).map(|it| it.shown_to(from));
+            }
             ModelsCall::Steps { model, from: version } => {
                 let reported = self.own_steps(&model, version, STEPS_LEN_BYTES).await.map_err(failed)?;
                 (reply.steps, reply.has_more) = reported;

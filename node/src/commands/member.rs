@@ -48,8 +48,14 @@ pub async fn revoke(
             "invitation {grant} is still open, and may admit the same machine again: `starling revoke {grant}` ends it"
         );
     }
-    if matches!(revoked, Whom::Grant(_)) && since.is_none() {
-        eprintln!("nodes that already joined with it remain: `--since TIME` bans them too");
+    if let (Whom::Grant(grant), Some(first)) = (revoked, done.first_joined) {
+        let nodes: Vec<String> = done.still_invited.iter().map(short).collect();
+        eprintln!(
+            "these nodes came through it, and can still vote and invite: {}. An owner bans them with `starling revoke \
+             {grant} --since \"{}\"`",
+            nodes.join(", "),
+            show_time(first)
+        );
     }
     for_all(&done)
 }
@@ -120,6 +126,9 @@ pub async fn list(client: &AdminClient, model: Option<ModelName>, json: bool) ->
     let strangers = list.strangers.iter().map(|node| format!("{}  stranger", short(node)));
     let rosters = rosters(&list);
     print(json, &list, || {
+        if rosters.is_empty() && list.trusted.is_none() && list.interim.is_none() {
+            return "this node is not invited, and knows no model that takes volunteers".into();
+        }
         if rosters.is_empty() {
             let trusted = list.trusted.iter().flatten().map(|n| format!("{}  invited", short(n)));
             let members: Vec<String> =
@@ -161,7 +170,9 @@ fn people(roster: &Roster) -> String {
             true => "revoked".into(),
             false => format!("ends {}", show_time(used.expires)),
         };
-        lines.push(format!("{grant}  invitation by {}, {} joined, {end}", short(&used.by), count(used.uses, "node")));
+        // An untrusted node is not told who gave it.
+        let by = if used.by == NodeId::default() { String::new() } else { format!(" by {}", short(&used.by)) };
+        lines.push(format!("{grant}  invitation{by}, {} joined, {end}", count(used.uses, "node")));
     }
     lines.join("\n")
 }

@@ -182,6 +182,7 @@ impl ControlEntry {
         match self {
             Self::JobSubmitted { spec, .. } => spec.submitted_by,
             Self::StopRecorded { by, .. } => Some(*by),
+            Self::VersionPinned { pin: Some(pin), .. } => pin.pinned_by,
             _ => None,
         }
     }

@@ -128,6 +128,12 @@ pub struct MembersChanged {
     /// under new identities, as far as uses are left.
     #[serde(default)]
     pub open_invitations: Vec<GrantId>,
+    /// If an invitation was revoked: the nodes that joined with it, or were invited by such a node, and are not banned.
+    #[serde(default)]
+    pub still_invited: Vec<NodeId>,
+    /// When the first of these joined. A revocation with this `since` bans them all.
+    #[serde(default)]
+    pub first_joined: Option<Timestamp>,
 }
 
 /// The result of a change of authorization for one model.

@@ -8,7 +8,7 @@ use parking_lot::Mutex;
 use starling_protocol::control::ModelState;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
-use starling_protocol::roster::{Credential, InterimRoster, Level, Roster, RosterError, SignedDecision};
+use starling_protocol::roster::{Credential, InterimRoster, Level, Member, Roster, RosterError, SignedDecision};
 use starling_protocol::signed::Verifier;
 use starling_protocol::{Hash, ModelName, NodeId, Timestamp};
 use std::collections::{BTreeMap, BTreeSet};
@@ -52,6 +52,7 @@ pub struct Refusal {
 /// See the module's documentation.
 pub struct Authorization {
     node: NodeId,
+    has_invitation: bool,
     known: Mutex<AuthorizationState>,
     refusals: Mutex<Vec<Refusal>>,
     /// Grows with every change of who has a say.
@@ -104,7 +105,13 @@ impl Authorization {
             interim.get_or_insert_default().add(invitation.founder, named.iter().copied());
         }
         let known = AuthorizationState { interim, ..AuthorizationState::default() };
-        Arc::new(Self { node, known: Mutex::new(known), refusals: Mutex::default(), changed: watch::channel(0).0 })
+        Arc::new(Self {
+            node,
+            has_invitation: invitation.credential.is_some(),
+            known: Mutex::new(known),
+            refusals: Mutex::default(),
+            changed: watch::channel(0).0,
+        })
     }
 
     /// What `node` may do for `model`; for one without a known roster, what it may do anywhere.
@@ -133,6 +140,14 @@ impl Authorization {
         let levels = known.rosters.iter().map(|(model, roster)| known.level_for(model, roster, node));
         let (least, most) = levels.fold((Level::Owner, Level::ShutOut), |(a, b), l| (a.min(l), b.max(l)));
         if most == Level::Stranger && least == Level::ShutOut { Level::ShutOut } else { most }
+    }
+
+    /// Whether this node came with a public ticket, and is not invited to `model` or, without its roster, to any.
+    #[must_use]
+    pub fn is_outsider(&self, model: &ModelName) -> bool {
+        let known = self.known.lock();
+        let is_left_out = || known.counting().next().is_some() && !known.counting().any(|it| it.has(self.node));
+        !self.has_invitation && known.rosters.get(model).map_or_else(is_left_out, |roster| !roster.has(self.node))
     }
 
     /// Whether `node` has a say anywhere.
@@ -356,15 +371,15 @@ impl Authorization {
         }
     }
 
-    /// The first roster of a new model: the members that this node knows, and this node among its owners. `live` are the
-    /// nodes that count if nobody was ever named.
+    /// The first roster of a new model: the members that this node knows, this node, and `creator` among its owners. `live`
+    /// are the nodes that count if nobody was ever named.
     #[must_use]
-    pub(crate) fn found(&self, model: &ModelName, now: Timestamp, live: &[NodeId]) -> Roster {
+    pub(crate) fn found(&self, model: &ModelName, creator: NodeId, now: Timestamp, live: &[NodeId]) -> Roster {
         let known = self.known.lock();
         // Models of one mesh have the same members; one that others keep to themselves is small.
         let Some(largest) = known.counting().max_by_key(|r| (r.has(self.node), r.owners.len() + r.members.len()))
         else {
-            return Roster::founded(model, now, [self.node].into(), live.iter().copied());
+            return Roster::founded(model, now, [creator].into(), live.iter().copied().chain([self.node]));
         };
         let mut roster = largest.clone();
         // A node that was banned from one model must not return, nor bring others, by a model of its own.
@@ -373,12 +388,15 @@ impl Authorization {
                 roster.restrict_to(other);
             }
         }
-        roster.shut_out.remove(&self.node);
+        roster.shut_out.retain(|node, _| ![self.node, creator].contains(node));
+        if !roster.has(self.node) {
+            roster.members.insert(self.node, Member { by: creator, grant: None, since: now });
+        }
         for member in roster.members.values_mut().filter(|member| member.since == Timestamp(0)) {
             // A ticket named it, and did not say who invited it.
             (member.by, member.since) = (roster.owners.first().copied().unwrap_or(self.node), now);
         }
-        roster.for_model(model, now, self.node)
+        roster.for_model(model, now, creator)
     }
 
     /// Nodes whose word counts after a restart, before any model is heard of: owners first, at most `max`.

@@ -27,7 +27,7 @@ impl Client {
         let want = if self.0.core.refuses_work().is_some() { 0 } else { want };
         let mut open: Vec<ModelName> = self.0.core.models().running().into_iter().map(|a| a.model).collect();
         self.0.turns.lock().retain(|model| open.contains(model));
-        open.retain(|model| models.is_empty() || models.contains(model));
+        open.retain(|model| models.is_empty() && !self.0.core.models().is_private(model) || models.contains(model));
         let wait = (open.is_empty() && want > 0).then(|| self.why_no_model(models));
         let mut all = Claimed { renewed: true, wait, ..Claimed::default() };
         let mut running = Some(running);

@@ -102,12 +102,12 @@ fn short(nodes: &[NodeId]) -> String {
 /// The leader does not log an entry that a node proposed. Nothing was logged.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ProposalRefusal {
-    #[error(
-        "only the `deployers` of the model's job, or its leader's own operator, move or drop it or unpin its versions; they or an owner upgrade it"
-    )]
+    #[error("only the model's owners, the `deployers` of its job, or its leader's own operator move or upgrade it")]
     DeployersOnly,
-    #[error("only an owner of the model deletes versions that were set aside")]
-    OwnersOnly,
+    #[error(
+        "only an owner of the model {0}: run this on a node that `starling owner list` names, or make this node an owner with `starling owner import`"
+    )]
+    OwnersOnly(&'static str),
     #[error("name: {0} is reserved for the best versions of jobs")]
     ReservedPin(String),
     #[error(transparent)]

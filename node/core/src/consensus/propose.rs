@@ -88,6 +88,10 @@ impl Groups {
     /// The rule, and what helps.
     fn check_proposer(&self, from: NodeId, group: &Group, entry: &ControlEntry) -> Result<(), ProposalRefusal> {
         let (model, state) = (&group.model, group.state.get());
+        let refuse = |action: Action, why: ProposalRefusal| {
+            self.authorization.refuse(from, action.describe(model.as_str()), &why, self.membership.now());
+            Err(why)
+        };
         match entry {
             // The sender may not have checked the job; an invalid one would stay in the log, and every leader would fail
             // on it.
@@ -97,28 +101,20 @@ impl Groups {
             ControlEntry::VersionPinned { name, pin: Some(_) } if pin::is_automatic(name) => {
                 Err(ProposalRefusal::ReservedPin(name.clone()))
             }
-            ControlEntry::SetAsideDeleted { .. } if !state.roster.owners.contains(&from) => {
-                Err(ProposalRefusal::OwnersOnly)
+            // The rest cannot be undone.
+            _ if state.roster.owners.contains(&from) || planted::has(Bug::TrustEverybody) => Ok(()),
+            ControlEntry::ModelDropped => refuse(Action::DropModel, ProposalRefusal::OwnersOnly("drops it")),
+            ControlEntry::SetAsideDeleted { .. } => {
+                refuse(Action::PinVersion, ProposalRefusal::OwnersOnly("deletes versions that were set aside"))
             }
-            // These cannot be undone.
-            ControlEntry::ModelMoved { .. }
-            | ControlEntry::ModelDropped
-            | ControlEntry::ModelUpgraded
-            | ControlEntry::VersionPinned { pin: None, .. } => {
-                let owner_upgrades = *entry == ControlEntry::ModelUpgraded && state.roster.owners.contains(&from);
-                if from == self.node || owner_upgrades || state.may_deploy(from) || planted::has(Bug::TrustEverybody) {
-                    return Ok(());
-                }
-                let why = ProposalRefusal::DeployersOnly;
-                let action = match entry {
-                    ControlEntry::ModelDropped => Action::DropModel,
-                    ControlEntry::ModelUpgraded => Action::UpgradeModel,
-                    ControlEntry::VersionPinned { .. } => Action::PinVersion,
-                    _ => Action::MoveModel,
-                };
-                self.authorization.refuse(from, action.describe(model.as_str()), &why, self.membership.now());
-                Err(why)
+            ControlEntry::VersionPinned { name, pin: None }
+                if state.pins.get(name).is_none_or(|(_, pin)| pin.pinned_by != Some(from)) =>
+            {
+                refuse(Action::PinVersion, ProposalRefusal::OwnersOnly("removes a pin that this node did not set"))
             }
+            _ if from == self.node || state.may_deploy(from) => Ok(()),
+            ControlEntry::ModelMoved { .. } => refuse(Action::MoveModel, ProposalRefusal::DeployersOnly),
+            ControlEntry::ModelUpgraded => refuse(Action::UpgradeModel, ProposalRefusal::DeployersOnly),
             _ => Ok(()),
         }
     }

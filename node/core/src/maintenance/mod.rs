@@ -250,7 +250,8 @@ impl Maintenance {
     async fn collect(&self, mut collector: Collector) -> Collector {
         let mut models = self.states();
         // Who does not know a model's state cannot tell what of it is of use.
-        let mut complete = self.services.models.list().iter().all(|a| models.iter().any(|(m, _)| *m == a.model));
+        let mut complete =
+            self.services.models.with_private().iter().all(|a| models.iter().any(|(m, _)| *m == a.model));
         // A node that has just left its branch has no state until the winner's snapshot names what was set aside.
         complete &= models.iter().all(|(_, state)| state.model.is_some());
         let mut superseded = Vec::new();

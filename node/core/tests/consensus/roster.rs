@@ -305,12 +305,14 @@ async fn only_nodes_with_a_say_propose_and_owners_decisions_may_come_from_anybod
         assert!(refusals.iter().any(|r| r.from == stranger && r.what == what), "{what}: {refusals:?}");
     }
     assert_eq!(world.state(leader), before);
-    // Whoever has a say submits and ends jobs; only the job's deployers give the model up.
+    // Whoever has a say submits and ends jobs; only owners give the model up.
     let member = world.nodes.keys().copied().find(|n| ![leader, stranger].contains(n)).unwrap();
     let by_member = async |entry| groups.on_propose(member, &model(), Verbatim::new(entry)).await;
     assert_eq!(by_member(job(2, Strangers::Off)).await, LeaderReply::Done);
     let refused = by_member(ControlEntry::ModelDropped).await;
-    assert!(matches!(&refused, LeaderReply::Refused(why) if why.contains("deployers")), "{refused:?}");
+    assert!(matches!(&refused, LeaderReply::Refused(why) if why.contains("only an owner")), "{refused:?}");
+    let by_leader = groups.on_propose(leader, &model(), Verbatim::new(ControlEntry::ModelDropped)).await;
+    assert_eq!(by_leader, refused, "to lead a model is not to own it");
     let decision = decided(&world.state(leader), own, &OWNER);
     assert_eq!(groups.on_propose(stranger, &model(), decision).await, LeaderReply::Done);
     assert_eq!(world.state(leader).roster.level(stranger), Level::Owner);

@@ -7,6 +7,7 @@ use futures::future::join_all;
 use starling_api::types::members::{
     MemberChange, MemberList, MembersChangeResult, MembersChanged, MembersQuery, MembersRequest, ModelMembers,
 };
+use starling_api::types::nodes::{NodeEntry, NodeList};
 use starling_api::types::status::RefusedRequest;
 use starling_bootstrap::Identity;
 use starling_core::access::members::DecideError;
@@ -30,9 +31,27 @@ pub(super) fn list(node: &Node, query: MembersQuery) -> Result<MemberList, Admin
     let models: Vec<ModelMembers> = models(node, query.model)?.into_iter().map(of).collect();
     let live = node.core.membership().live();
     let strangers: Vec<NodeId> = live.into_iter().filter(|n| !authorization.has(*n)).take(STRANGERS_NAMED).collect();
-    let trusted = models.is_empty().then(|| authorization.trusted(MEMBERS_MAX)).flatten().map(Vec::from_iter);
+    let trusted = node
+        .core
+        .models()
+        .with_private()
+        .is_empty()
+        .then(|| authorization.trusted(MEMBERS_MAX))
+        .flatten()
+        .map(Vec::from_iter);
     let interim = authorization.interim().map(|interim| interim.roster().clone());
     Ok(MemberList { node: node.core.node(), models, strangers, trusted, interim })
+}
+
+/// `list` as this node shows it: if it came with a public ticket, without private models and invitations.
+pub(super) fn without_private(node: &Node, mut list: NodeList) -> NodeList {
+    let (core, is_invited) = (&node.core, node.core.invited().has(node.core.node()));
+    for NodeEntry { record, .. } in &mut list.nodes {
+        record.models.retain(|hosted| !core.models().is_private(&hosted.model));
+        record.unserved.retain(|unserved| !core.models().is_private(&unserved.model));
+        record.credential.take_if(|_| !is_invited && record.node != core.node());
+    }
+    list
 }
 
 /// The model that was asked for, or all.
@@ -101,7 +120,16 @@ pub(super) async fn change(node: Node, asked: MembersRequest) -> Result<MembersC
         MembersChangeResult { model: model.clone(), changed, shut_out, error }
     };
     let (banned, open_invitations) = banned_since(node, &before);
-    Ok(MembersChanged { change, models: decided.into_iter().map(result).collect(), banned, open_invitations })
+    let joined: Vec<_> = match change {
+        Change::ShutOut { whom: Whom::Grant(id), .. } => {
+            rosters(node).iter().flat_map(|it| it.joined_with(id)).collect()
+        }
+        _ => Vec::new(),
+    };
+    let first_joined = joined.iter().map(|(_, member)| member.since).min();
+    let still_invited = joined.into_iter().map(|(node, _)| node).collect::<BTreeSet<_>>().into_iter().collect();
+    let models = decided.into_iter().map(result).collect();
+    Ok(MembersChanged { change, models, banned, open_invitations, still_invited, first_joined })
 }
 
 /// The rosters of all models, or the interim one.

@@ -48,7 +48,7 @@ pub(crate) fn router(node: Node, doctor: Doctor) -> axum::Router {
 pub(crate) fn routes() -> Routes<Node> {
     Routes::new()
         .add(routes::STATUS, async |node, (), ()| Ok(status::status(&node, Quotes::Shown)))
-        .add(routes::NODES, async |node, (), ()| Ok(status::nodes(&node)))
+        .add(routes::NODES, async |node, (), ()| Ok(members::without_private(&node, status::nodes(&node))))
         .add(routes::TICKET, async |node, (), query| tickets::ticket(&node, &query))
         .add(routes::CONNECT, |node, (), request| to_the_end(connect::connect(node, request)))
         .add(routes::MEMBERS, async |node, (), query| members::list(&node, query))

@@ -168,7 +168,12 @@ impl<'a> Version<'a> {
         self.status.pins.check(&name, self.version).map_err(AdminError::bad)?;
         let open = self.open().await?;
         let adapters = self.delta.clone().filter(|_| open.adapters.is_some());
-        let pin = PinnedVersion { version: self.version, weights: self.weights.clone(), adapters };
+        let pin = PinnedVersion {
+            version: self.version,
+            weights: self.weights.clone(),
+            adapters,
+            pinned_by: Some(self.core.node()),
+        };
         let placed = self.core.place_on_second(self.model, pin.weights.hash, pin.manifests().cloned().collect()).await;
         placed.map_err(AdminError::failed)?;
         Ok(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) })

@@ -59,7 +59,11 @@ impl Credit {
         loop {
             tokio::time::sleep(ASK_EVERY).await;
             let mut totals = self.totals.lock().clone();
-            for announced in core.models().list().into_iter().filter(|announced| core.is_volunteer(&announced.model)) {
+            // A job may have ended while this node was off.
+            let has_served = |model: &ModelName| !core.models().is_private(model) || totals.counted.contains_key(model);
+            let mut models = core.models().with_private();
+            models.retain(|announced| core.is_volunteer(&announced.model) && has_served(&announced.model));
+            for announced in models {
                 for _ in 0..PAGES_MAX {
                     let counted = totals.counted.get(&announced.model).copied().unwrap_or_default();
                     if counted >= announced.version {

@@ -134,7 +134,8 @@ impl TicketPreview {
             let is_wanted = served.is_empty() || served.contains(&announced.model);
             ModelPreview { model: announced.model, is_wanted, is_open, sizes, does_not_fit: None }
         };
-        let models: Vec<_> = reply.models.into_iter().filter(|announced| !announced.dropped).map(preview).collect();
+        let is_shown = |it: &ModelAnnouncement| !it.dropped && (ticket.invite.is_some() || it.strangers().may_serve());
+        let models: Vec<_> = reply.models.into_iter().filter(is_shown).map(preview).collect();
         Some(Self {
             models: join_all(models).await,
             relays: settings.relay != Relaying::Off,
@@ -157,9 +158,10 @@ impl TicketPreview {
     /// Sentences for people.
     #[must_use]
     pub fn lines(&self) -> Vec<String> {
-        let mut lines: Vec<String> = self.models.iter().map(|model| model.describe(self.invites)).collect();
+        let mut lines: Vec<String> = self.models.iter().map(ModelPreview::describe).collect();
         let facts = [
-            (self.models.is_empty(), "The mesh has no model yet."),
+            (self.models.is_empty() && self.invites, "The mesh has no model yet."),
+            (self.models.is_empty() && !self.invites, "No job takes volunteers at present."),
             (self.takes_later_models, "The node also serves models that are added later; --serve-models limits that."),
             (self.traffic_limit_bytes.is_none(), "Its traffic is not limited; --traffic sets a limit for 30 days."),
             (
@@ -178,7 +180,7 @@ impl TicketPreview {
 }
 
 impl ModelPreview {
-    fn describe(&self, invites: bool) -> String {
+    fn describe(&self) -> String {
         let model = &self.model;
         match (&self.sizes, &self.does_not_fit) {
             _ if !self.is_wanted => {
@@ -186,8 +188,7 @@ impl ModelPreview {
             }
             (_, Some(why)) => format!("Model {model} will not be served on this machine: {why}"),
             (None, _) if self.is_open => format!("Model {model} takes volunteers, but no node has reported its size."),
-            (None, _) if invites => format!("Model {model} will be served if it fits; only members can see its size."),
-            (None, _) => format!("Model {model} takes no volunteers at present."),
+            (None, _) => format!("Model {model} will be served if it fits; only members can see its size."),
             (Some(sizes), None) => {
                 let steps = match sizes.step_bytes.zip(sizes.day_bytes) {
                     Some((step, day)) => format!(

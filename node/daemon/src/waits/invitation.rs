@@ -10,7 +10,17 @@ use starling_protocol::{ModelName, NodeId};
 pub(crate) fn standing(node: &Node) -> (Vec<String>, Vec<String>) {
     let (core, mut lacks, mut facts) = (&node.core, Vec::new(), Vec::new());
     let should_vote = core.has(Role::Server) || core.has(Role::Witness);
-    for announced in core.models().list() {
+    let models = core.models().list();
+    if models.is_empty() && !core.models().with_private().is_empty() {
+        let message = "this node is not authorized: it came without an invitation, and no job takes untrusted nodes; \
+                       join with a `starling ticket` of a member";
+        match (core.has(Role::Server), should_vote) {
+            (true, _) => facts.push("this node is a volunteer, and waits for a job that takes volunteers".into()),
+            (false, true) => lacks.push(message.into()),
+            (false, false) => facts.push(message.into()),
+        }
+    }
+    for announced in models {
         let strangers = announced.strangers();
         let model = announced.model;
         if core.is_volunteer(&model) {

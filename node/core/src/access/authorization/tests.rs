@@ -31,7 +31,7 @@ fn before_there_is_a_model_those_count_whom_the_ticket_names_and_whom_they_invit
     assert!(authorization.has(id(6)));
     // From the first model on, its log alone says it.
     let model = ModelName::new("m").unwrap();
-    let roster = authorization.found(&model, Timestamp(1), &[]);
+    let roster = authorization.found(&model, id(1), Timestamp(1), &[]);
     assert_eq!(roster.owners, BTreeSet::from([id(1)]));
     assert_eq!(roster.members.keys().copied().collect::<Vec<_>>(), [id(2), id(3), id(6)]);
     authorization.note(&model, &log(&Roster { members: BTreeMap::new(), ..roster }));
@@ -88,7 +88,7 @@ fn a_banned_node_does_not_return_with_the_next_model_by_a_model_of_its_own() {
     roster.decide(&decision(&roster, ban(2), id(1))).unwrap();
     authorization.note(&ours, &log(&roster));
     authorization.hear(&theirs, &Roster::founded(&theirs, Timestamp(1), [id(2)].into(), [1, 3, 8, 9].map(id)));
-    let founded = authorization.found(&next, Timestamp(3), &[]);
+    let founded = authorization.found(&next, id(1), Timestamp(3), &[]);
     let levels = [Level::Owner, Level::ShutOut, Level::Invited, Level::Stranger];
     assert_eq!([1, 2, 3, 8].map(|n| founded.level(id(n))), levels);
 }
@@ -111,7 +111,7 @@ fn a_node_that_the_ticket_names_has_used_its_invitation() {
     let named = Invitation { trusted: Some([id(2), id(5)].into()), ..Invitation::default() };
     let authorization = Authorization::new(id(1), &named);
     authorization.welcome(&[guest(3, 2, 1), guest(5, 2, 1)], Timestamp(7), &TestKey(id(1)));
-    let roster = authorization.found(&ModelName::new("m").unwrap(), Timestamp(8), &[]);
+    let roster = authorization.found(&ModelName::new("m").unwrap(), id(1), Timestamp(8), &[]);
     let grant = guest(5, 2, 1).credential.unwrap().grant.grant.id();
     assert_eq!((roster.members[&id(5)].grant, roster.grants[&grant].uses), (Some(grant), 1), "it can be revoked");
     assert!(!roster.has(id(3)));
@@ -150,4 +150,11 @@ fn refused_attempts_are_counted_and_bounded() {
     let refusals = authorization.refusals();
     assert_eq!(refusals.len(), REFUSALS_MAX);
     assert_eq!((refusals.last().unwrap().times, refusals.last().unwrap().at), (2, Timestamp(500)));
+}
+
+#[test]
+fn a_model_belongs_to_the_node_that_asked_for_it_and_not_to_the_server_that_began_its_group() {
+    let founded = Invitation { trusted: Some([1, 2, 3].map(id).into()), founder: Some(id(3)), ..Invitation::default() };
+    let roster = Authorization::new(id(1), &founded).found(&ModelName::new("m").unwrap(), id(2), Timestamp(1), &[]);
+    assert_eq!([1, 2, 3].map(|n| roster.level(id(n))), [Level::Invited, Level::Owner, Level::Owner]);
 }
