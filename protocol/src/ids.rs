@@ -24,23 +24,6 @@ impl ParseIdError {
     }
 }
 
-fn hex(bytes: &[u8], f: &mut fmt::Formatter<'_>) -> fmt::Result {
-    bytes.iter().try_for_each(|b| write!(f, "{b:02x}"))
-}
-
-fn unhex<const N: usize>(s: &str) -> Option<[u8; N]> {
-    let raw = s.as_bytes();
-    if raw.len() != 2 * N {
-        return None;
-    }
-    let nibble = |c: u8| (c as char).to_digit(16).and_then(|d| u8::try_from(d).ok());
-    let mut out = [0; N];
-    for (byte, pair) in out.iter_mut().zip(raw.chunks_exact(2)) {
-        *byte = nibble(pair[0])? << 4 | nibble(pair[1])?;
-    }
-    Some(out)
-}
-
 macro_rules! bytes_id {
     ($(#[$doc:meta])* $name:ident, $len:literal, $expected:literal) => {
         $(#[$doc])*
@@ -61,7 +44,7 @@ macro_rules! bytes_id {
         }
         impl fmt::Display for $name {
             fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-                hex(&self.0, f)
+                f.write_str(&hex::encode(self.0))
             }
         }
         impl fmt::Debug for $name {
@@ -72,7 +55,7 @@ macro_rules! bytes_id {
         impl FromStr for $name {
             type Err = ParseIdError;
             fn from_str(s: &str) -> Result<Self, ParseIdError> {
-                unhex(s).map(Self).ok_or_else(|| ParseIdError::new(stringify!($name), $expected, s))
+                hex::FromHex::from_hex(s).map(Self).map_err(|_not_hex| ParseIdError::new(stringify!($name), $expected, s))
             }
         }
         impl JsonSchema for $name {

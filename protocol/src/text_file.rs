@@ -1,5 +1,7 @@
 //! Text files as people's programs save them: with a byte order mark, in UTF-16, with the line ends of any system.
 
+use encoding_rs::{DecoderResult, UTF_8};
+
 /// First bytes, name and remedy of file formats that people take for text.
 const FORMATS: [(&[u8], &str, &str); 15] = [
     (&[0x1f, 0x8b], "a file compressed by gzip", "unpack it with `gunzip`"),
@@ -45,6 +47,12 @@ pub enum NotText {
         /// Number of the line, from 1.
         line: usize,
     },
+    /// No text has this character, but UTF-16 that is read as UTF-8 has many.
+    #[error("line {line}: got a NUL character, as in UTF-16 without a byte order mark: save the file as UTF-8")]
+    Nul {
+        /// Number of the line, from 1.
+        line: usize,
+    },
 }
 
 /// The byte's meaning in Latin-1, where it is a letter or sign.
@@ -62,20 +70,75 @@ fn latin(byte: &u8) -> String {
 /// assert_eq!(read(b"\xff\xfea\0\r\0\n\0b\0".to_vec()).unwrap(), "a\nb");
 /// ```
 pub fn read(bytes: Vec<u8>) -> Result<String, NotText> {
-    if let Some(&(_, what, fix)) = FORMATS.iter().find(|(start, ..)| bytes.starts_with(start)) {
-        return Err(NotText::Format { what, fix });
+    Decoder::default().decode(&bytes, true)
+}
+
+/// Decodes a file block by block, as [`read`] does a whole one.
+pub struct Decoder {
+    /// A byte order mark makes it one of UTF-16.
+    decoder: encoding_rs::Decoder,
+    /// The end of the previous block, where an invalid character may have begun. Empty before the first block.
+    tail: Vec<u8>,
+    previous: Option<char>,
+    line: usize,
+}
+
+impl Default for Decoder {
+    fn default() -> Self {
+        Self { decoder: UTF_8.new_decoder(), tail: Vec::new(), previous: None, line: 1 }
     }
-    let text = match bytes[..] {
-        [0xff, 0xfe, ref rest @ ..] => utf16(rest, u16::from_le_bytes)?,
-        [0xfe, 0xff, ref rest @ ..] => utf16(rest, u16::from_be_bytes)?,
-        // UTF-16 without a mark: no other text begins with a character beside a zero byte.
-        [b'\t'..=b'~', 0, ..] => utf16(&bytes, u16::from_le_bytes)?,
-        [0, b'\t'..=b'~', ..] => utf16(&bytes, u16::from_be_bytes)?,
-        _ => utf8(bytes)?,
-    };
-    let text = if text.contains('\r') { text.replace("\r\n", "\n").replace('\r', "\n") } else { text };
-    // Files that were joined into one have a mark each.
-    Ok(if text.contains("\n\u{feff}") { text.replace("\n\u{feff}", "\n") } else { text })
+}
+
+impl std::fmt::Debug for Decoder {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Decoder").field("line", &self.line).finish_non_exhaustive()
+    }
+}
+
+impl Decoder {
+    /// The text of the next block. No call may follow the last block or an error.
+    ///
+    /// # Errors
+    /// As [`read`].
+    pub fn decode(&mut self, block: &[u8], is_last: bool) -> Result<String, NotText> {
+        let format = FORMATS.iter().find(|(start, ..)| self.tail.is_empty() && block.starts_with(start));
+        if let Some(&(_, what, fix)) = format {
+            return Err(NotText::Format { what, fix });
+        }
+        let room = self.decoder.max_utf8_buffer_length_without_replacement(block.len());
+        let mut text = String::with_capacity(room.unwrap_or_default());
+        let (outcome, read) = self.decoder.decode_to_string_without_replacement(block, &mut text, is_last);
+        let text = self.with_plain_line_ends(text);
+        let nul = text.find('\0');
+        self.line += text[..nul.unwrap_or(text.len())].matches('\n').count();
+        self.tail = [&self.tail[self.tail.len().saturating_sub(3)..], &block[read.saturating_sub(8)..read]].concat();
+        let line = self.line;
+        match (nul, outcome) {
+            (Some(_), _) => Err(NotText::Nul { line }),
+            (None, DecoderResult::Malformed(len, after)) => {
+                let byte = self.tail[self.tail.len().saturating_sub(usize::from(len + after))];
+                let ends_early = is_last && read == block.len() && (0xc2..=0xf4).contains(&byte);
+                let is_cut = ends_early || self.decoder.encoding() != UTF_8;
+                Err(if is_cut { NotText::Cut { line } } else { NotText::Encoding { line, byte } })
+            }
+            (None, DecoderResult::InputEmpty | DecoderResult::OutputFull) => Ok(text),
+        }
+    }
+
+    fn with_plain_line_ends(&mut self, mut text: String) -> String {
+        // A line end may have begun in the previous block.
+        let carried = self.previous.filter(|c| matches!(c, '\r' | '\n'));
+        self.previous = text.chars().next_back().or(self.previous);
+        carried.into_iter().for_each(|c| text.insert(0, c));
+        // Files that were joined into one have a byte order mark each.
+        for end in ["\r\n", "\r", "\n\u{feff}"] {
+            if text.contains(end) {
+                text = text.replace(end, "\n");
+            }
+        }
+        text.drain(..usize::from(carried.is_some()));
+        text
+    }
 }
 
 /// Names the character at `at`, where a parser stopped, if it only looks like the right one: web pages and word
@@ -93,33 +156,6 @@ pub fn lookalike(text: &str, at: usize) -> String {
         _ => return String::new(),
     };
     format!("; there is the character U+{:04X}: write {right} instead", u32::from(c))
-}
-
-fn utf8(bytes: Vec<u8>) -> Result<String, NotText> {
-    let mut text = String::from_utf8(bytes).map_err(|e| {
-        let (at, bytes) = (e.utf8_error().valid_up_to(), e.as_bytes());
-        let line = bytes[..at].split(|b| *b == b'\n').count();
-        match e.utf8_error().error_len() {
-            None => NotText::Cut { line },
-            Some(_) => NotText::Encoding { line, byte: bytes[at] },
-        }
-    })?;
-    if text.starts_with('\u{feff}') {
-        text.drain(..'\u{feff}'.len_utf8());
-    }
-    Ok(text)
-}
-
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, NotText> {
-    let (pairs, rest) = bytes.as_chunks::<2>();
-    let mut text = String::with_capacity(bytes.len());
-    for c in char::decode_utf16(pairs.iter().map(|pair| unit(*pair))) {
-        match c {
-            Ok(c) => text.push(c),
-            Err(_half) => return Err(NotText::Cut { line: text.split('\n').count() }),
-        }
-    }
-    if rest.is_empty() { Ok(text) } else { Err(NotText::Cut { line: text.split('\n').count() }) }
 }
 
 #[cfg(test)]
@@ -142,8 +178,6 @@ mod tests {
             ("mark", marked.clone().into()),
             ("UTF-16 LE, as PowerShell has it", utf16_of(&marked, u16::to_le_bytes)),
             ("UTF-16 BE", utf16_of(&marked, u16::to_be_bytes)),
-            ("UTF-16 LE without a mark", utf16_of(&windows, u16::to_le_bytes)),
-            ("UTF-16 BE without a mark", utf16_of(&windows, u16::to_be_bytes)),
         ] {
             assert_eq!(read(bytes).as_deref(), Ok(text), "{how}");
         }
@@ -172,6 +206,7 @@ mod tests {
                 b"a\ngr\xfc\xdfe\n",
                 "line 2: expected UTF-8, got the byte 0xfc, which is 'ü' in Latin-1: save the file as",
             ),
+            (b"a\0\n\0", "line 1: got a NUL character"),
             (b"\x93a\x94", "line 1: expected UTF-8, got the byte 0x93: save"),
             (b"a\nb\xc3", "line 2: got a part of a character"),
             (b"\xff\xfea\0\n", "line 1: got a part of a character"),

@@ -1,64 +1,20 @@
-//! A text file of any size, decoded a block at a time as [`text_file::read`] decodes a whole one.
+//! A text file of any size, decoded a block at a time.
 
-use starling_protocol::text_file::{self, NotText};
+use starling_protocol::text_file::Decoder;
 use std::io::{self, Read};
 
 /// Bytes that are decoded at a time.
 const BLOCK_LEN_BYTES: usize = 1 << 20;
 
-#[derive(Clone, Copy)]
-enum Encoding {
-    Utf8,
-    Utf16Le,
-    Utf16Be,
-}
-
-impl Encoding {
-    fn of(start: &[u8]) -> Self {
-        match start {
-            [0xff, 0xfe, ..] | [b'\t'..=b'~', 0, ..] => Self::Utf16Le,
-            [0xfe, 0xff, ..] | [0, b'\t'..=b'~', ..] => Self::Utf16Be,
-            _ => Self::Utf8,
-        }
-    }
-
-    fn mark(self) -> &'static [u8] {
-        match self {
-            Self::Utf8 => "\u{feff}".as_bytes(),
-            Self::Utf16Le => &[0xff, 0xfe],
-            Self::Utf16Be => &[0xfe, 0xff],
-        }
-    }
-
-    /// The length of a start of `bytes` that decodes alike whatever follows: it ends between two characters, and not
-    /// with a line end, which may be half of one or stand before a byte order mark.
-    fn safe_len(self, bytes: &[u8]) -> usize {
-        let (width, continues) = match self {
-            Self::Utf8 => (1, 0x80..0xc0),
-            Self::Utf16Le | Self::Utf16Be => (2, 0xdc00..0xe000),
-        };
-        let unit = |number: usize| match (self, &bytes[number * width..]) {
-            (Self::Utf8, rest) => u16::from(rest[0]),
-            (Self::Utf16Le, rest) => u16::from_le_bytes([rest[0], rest[1]]),
-            (Self::Utf16Be, rest) => u16::from_be_bytes([rest[0], rest[1]]),
-        };
-        let is_safe = |at: &usize| !continues.contains(&unit(*at)) && !matches!(unit(at - 1), 0x0a | 0x0d);
-        (1..bytes.len() / width).rev().find(is_safe).map_or(bytes.len(), |at| at * width)
-    }
-}
-
 /// The part of a text that was decoded and not consumed yet, and the way to more.
 pub(super) struct Text<'a> {
     source: Box<dyn Read + 'a>,
     block_len: usize,
-    /// `None` before the first block.
-    encoding: Option<Encoding>,
-    undecoded: Vec<u8>,
+    /// `None` after the last block.
+    decoder: Option<Decoder>,
     decoded: String,
     /// Bytes of `decoded` that are consumed.
     consumed: usize,
-    /// Line ends that were decoded.
-    decoded_lines: usize,
     /// The line of the first byte that is not consumed, from 1, and the bytes before it in that line.
     line: usize,
     column: usize,
@@ -70,18 +26,8 @@ impl<'a> Text<'a> {
     }
 
     pub(super) fn in_blocks(source: impl Read + 'a, block_len: usize) -> Self {
-        let (source, (undecoded, decoded)) = (Box::new(source), Default::default());
-        Self {
-            source,
-            block_len,
-            encoding: None,
-            undecoded,
-            decoded,
-            consumed: 0,
-            decoded_lines: 0,
-            line: 1,
-            column: 0,
-        }
+        let (source, decoder) = (Box::new(source), Some(Decoder::default()));
+        Self { source, block_len, decoder, decoded: String::new(), consumed: 0, line: 1, column: 0 }
     }
 
     /// The text that is at hand.
@@ -103,21 +49,11 @@ impl<'a> Text<'a> {
 
     /// Adds a block to [`Self::rest`]; `false` at the end of the file.
     pub(super) fn read_more(&mut self) -> anyhow::Result<bool> {
-        let came = self.source.by_ref().take(self.block_len as u64).read_to_end(&mut self.undecoded)?;
-        if self.undecoded.is_empty() {
-            return Ok(false);
-        }
-        // A later block gets a mark, so that its first bytes are not taken for those of a file.
-        let mark = self.encoding.map_or(&[][..], Encoding::mark);
-        let encoding = *self.encoding.get_or_insert_with(|| Encoding::of(&self.undecoded));
-        let len = if came < self.block_len { self.undecoded.len() } else { encoding.safe_len(&self.undecoded) };
-        let block = text_file::read([mark, &self.undecoded[..len]].concat()).map_err(|error| match error {
-            NotText::Encoding { line, byte } => NotText::Encoding { line: self.decoded_lines + line, byte },
-            NotText::Cut { line } => NotText::Cut { line: self.decoded_lines + line },
-            NotText::Format { .. } => error,
-        })?;
-        self.undecoded.drain(..len);
-        self.decoded_lines += block.matches('\n').count();
+        let Some(mut decoder) = self.decoder.take() else { return Ok(false) };
+        let mut bytes = Vec::new();
+        let is_last = self.source.by_ref().take(self.block_len as u64).read_to_end(&mut bytes)? < self.block_len;
+        let block = decoder.decode(&bytes, is_last)?;
+        self.decoder = (!is_last).then_some(decoder);
         self.decoded.drain(..std::mem::take(&mut self.consumed));
         self.decoded.push_str(&block);
         Ok(true)
@@ -199,6 +135,7 @@ impl Read for TextBytes<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use starling_protocol::text_file;
 
     #[test]
     fn blocks_of_any_length_decode_as_the_whole_file_does() {
