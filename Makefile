@@ -15,7 +15,7 @@ HOURS ?= 2
 SEED ?= 1
 TARGET := $(or $(CARGO_TARGET_DIR),target)
 
-.PHONY: help build demo dist packages image openapi reference site check test test-all conformance environments acceptance soak cuda-check bench verify audit fmt setup
+.PHONY: help build demo dist packages image openapi reference layouts site check test test-all conformance environments acceptance soak cuda-check bench verify audit fmt setup
 
 help:
 	@echo "make build    compile everything"
@@ -33,6 +33,7 @@ help:
 	@echo "make verify   formatting, lints and types (Rust, Python, JavaScript), links, purity of the protocol crate"
 	@echo "make openapi  generate the control routes of docs/openapi.json from their types"
 	@echo "make reference     generate the references of the commands and of the Python package from their definitions"
+	@echo "make layouts  record the types that nodes send and store, under a protocol number and a store format that are not released"
 	@echo "make site     the manual as a searchable site, in target/site"
 	@echo "make audit    known vulnerabilities and licences of dependencies (needs cargo-deny)"
 
@@ -94,6 +95,9 @@ openapi: setup
 reference: setup
 	UPDATE_REFERENCE=1 $(CARGO) test $(PROFILE) --locked -p starling-node --lib the_command_reference
 	scripts/python_reference.py
+
+layouts: setup
+	UPDATE_LAYOUTS=1 $(CARGO) test $(PROFILE) --locked -p starling-protocol --test integration layouts::
 
 site:
 	scripts/site.sh

@@ -19,7 +19,7 @@ parts_of() {
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments notebook comparisons exports ;;
     packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
-    by_name) echo learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up former_release previous_release ;;
+    by_name) echo learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up previous_release ;;
   esac
 }
 # The last run of each part: its name, the release, the commit, the result, the minutes and the size.
@@ -192,7 +192,7 @@ publish() { scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && ig
 homes() { debian_packages nftables && ignored homes; }
 internet() {
   debian_packages nftables nginx-light tinyproxy-bin &&
-    STARLING_TEST_MINUTES="$(sized 15 4)" ignored_anywhere internet --test-threads=1 --skip previous_release
+    STARLING_TEST_MINUTES="$(sized 15 4)" ignored_anywhere internet --test-threads=1
 }
 # The tests that call `check_timing`, and those that measure nothing but times.
 timing() {
@@ -207,8 +207,6 @@ shared_steps() {
       STARLING_TEST_FAULTS="$(sized 55 11)" pool_tests SharedSteps
 }
 real_pools() { pool_tests Speed; }
-# It needs STARLING_TEST_FORMER, the program of release 0.4.0.
-former_release() { pool_tests FormerRelease; }
 large_tasks() { ignored large_tasks; }
 stalls() { for _ in $(seq "$(sized 20 2)"); do ignored stalls || return; done; }
 home_machines() {
@@ -218,11 +216,10 @@ home_machines() {
     STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" PATH="$venv/bin:$PATH" \
       "$venv/bin/python" tests/python/home_machines.py TwoServers RealModel
 }
-# It needs STARLING_TEST_PREVIOUS, the program of release 0.5.0.
+# It needs STARLING_TEST_PREVIOUS, the program of the previous release.
 previous_release() {
   PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease &&
-    PATH="$target/release:$PATH" python3 tests/python/resuming.py PreviousRelease &&
-    cargo test --release --locked -p starling-tests --test integration -- --ignored --nocapture tickets::previous_release
+    PATH="$target/release:$PATH" python3 tests/python/resuming.py PreviousRelease
 }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::

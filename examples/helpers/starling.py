@@ -195,7 +195,7 @@ class Episode:
     purpose: str = "train"
     """`"train"`, or `"eval"` in an evaluation."""
     environment_seed: int | None = None
-    """A seed for the environment, which the episodes of a group share. It is `None` on a node of release 0.4.0 or older."""
+    """A seed for the environment, which the episodes of a group share."""
     request_fields: dict[str, Any] = dataclasses.field(default_factory=dict)
     """The `chat_template_kwargs` and other fields that `starling.train` got. `chat` sends them; give an SDK them as `extra_body`."""
 

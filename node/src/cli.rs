@@ -497,15 +497,6 @@ pub enum ModelCommand {
         /// The servers' ids or unique prefixes of them, as shown by `starling node list`.
         servers: Vec<String>,
     },
-    /// Upgrade a model that a former release created, so that its steps store only what they change. This cannot be undone.
-    ///
-    /// Nodes of former releases can no longer serve or train the model, so the command is refused while such a server or
-    /// witness is running, and names it. A running job goes on.
-    #[command(after_help = "Example:\n  starling model upgrade planner-7b")]
-    Upgrade {
-        /// The model's name.
-        model: ModelName,
-    },
     /// Create a model from a version of another one. Both share the stored weights, unless LoRA adapters are merged.
     #[command(
         after_help = "Examples:\n  starling model copy planner-7b@best planner-2\n  starling model copy planner-7b trial-1"

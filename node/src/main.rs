@@ -43,9 +43,6 @@ fn main() -> ExitCode {
     {
         return code;
     }
-    if std::env::var_os("STARLING_TEST_RELEASE").is_some_and(|release| release == "next") {
-        starling_protocol::next_release::play_if(|| true);
-    }
     allocator::settle();
     starling_machine::terminal::enable_escape_sequences();
     let raised = starling_machine::raise_open_files();
@@ -246,7 +243,6 @@ async fn on_models(client: &AdminClient, command: ModelCommand, json: bool) -> a
     match command {
         ModelCommand::List => model::list(client, json).await,
         ModelCommand::Move { model, servers } => model::change(client, &model, ModelChange::Move(servers), json).await,
-        ModelCommand::Upgrade { model } => model::change(client, &model, ModelChange::Upgrade, json).await,
         ModelCommand::Copy { model: ModelVersion { model, version }, name } => {
             model::change(client, &model, ModelChange::Copy { version, name }, json).await
         }

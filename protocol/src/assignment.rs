@@ -113,7 +113,7 @@ pub struct Assignment {
     pub roles: Roles,
     /// The leader's signature over [`Lease::body`], which the rollout shows. Empty until the leader's node signs.
     pub signature: Option<Signature>,
-    /// Length of the task's line in its set; 0 if the caller brings the task, or the leader runs release 0.2.0.
+    /// Length of the task's line in its set; 0 if the caller brings the task.
     pub task_len_bytes: u32,
     /// The oldest version whose tokens will be fresh enough in the episode's step.
     #[serde(default)]
@@ -124,10 +124,10 @@ pub struct Assignment {
     /// The turns and tokens that the episode may use.
     #[serde(default)]
     pub budget: EpisodeBudget,
-    /// See [`Assignment::environment_seed`]; `None` if the caller brings the task, or the leader runs an older release.
+    /// See [`Assignment::environment_seed`]; `None` if the caller brings the task.
     #[serde(default)]
     pub environment_seed: Option<u32>,
-    /// The number of the model's steps before the one that is to train the episode; 0 from leaders of release 0.5.0.
+    /// The number of the model's steps before the one that is to train the episode.
     #[serde(default)]
     pub due_after_steps: u64,
 }

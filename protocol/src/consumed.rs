@@ -20,7 +20,7 @@ pub struct ConsumedWindow {
 
 /// The consumed rollouts of a model, each with the version that used it.
 ///
-/// Every replica hands out snapshots of it all the time, and it grows while an older release votes, so a clone must not
+/// Every replica hands out snapshots of it all the time, so a clone must not
 /// copy it: it is a short list of sorted, shared runs. A step appends a run, and a run is merged into the one before it
 /// once that is at most twice as long; so there are O(log n) runs and each rollout is copied O(log n) times in all.
 #[derive(Clone, Default)]

@@ -93,9 +93,6 @@ pub enum Refusal {
     /// The model was dropped.
     #[error("the model was dropped")]
     Dropped,
-    /// The entry is of a newer release. Replicas that know it apply it.
-    #[error("the entry is of a newer release: update this node")]
-    Newer,
     /// A deployer's order is refused.
     #[error(transparent)]
     Agent(#[from] OrderError),
@@ -126,7 +123,7 @@ pub struct Reference {
 pub struct ModelState {
     /// The group's branch, and the branches that it came out of.
     pub lineage: Lineage,
-    /// Members of the earlier branches when those were left: a node of release 0.5.0 follows only them into another.
+    /// Nothing reads this. It holds its position in stored states.
     pub kin: BTreeSet<NodeId>,
     /// The model's name; `None` before the log's first entry.
     pub model: Option<ModelName>,
@@ -165,8 +162,7 @@ pub struct ModelState {
     pub roster: Roster,
     /// The form in which steps name their weights.
     pub layout: Layout,
-    /// The steps whose rollouts `consumed` has, once those of older steps have left it. A replica of release 0.2.0
-    /// does not know this field, and so does not lead with a state that lacks them.
+    /// The steps whose rollouts `consumed` has, once those of older steps have left it.
     pub consumed_window: Option<ConsumedWindow>,
     /// The versions that are kept by name.
     pub pins: Pins,
@@ -386,9 +382,9 @@ impl ModelState {
                 if failed.end.is_none() {
                     failed.failure = Some(cause.clone());
                 }
-                return self.try_apply(log_term, &ControlEntry::JobEnded { job: *job, end: JobEnd::Stopped });
+                return self.try_apply(log_term, &ControlEntry::JobEnded { job: *job, end: JobEnd::Stopped, by: None });
             }
-            ControlEntry::JobEnded { job, end } => {
+            ControlEntry::JobEnded { job, end, by } => {
                 if self.running_job().is_some_and(|running| running.job == *job) {
                     self.settle_peak();
                 }
@@ -397,6 +393,7 @@ impl ModelState {
                     return Ok(Applied::Already);
                 }
                 job.end = Some(end.clone());
+                job.stopped_by = by.filter(|_| *end == JobEnd::Stopped);
                 if !job.spec.keeps_state() {
                     job.difficulties.clear();
                 }
@@ -408,7 +405,7 @@ impl ModelState {
                     self.reference.take_if(|r| r.job == over);
                 }
                 if let Some(job) = warm_start.filter(|first| self.jobs.iter().any(|j| j.job == *first)) {
-                    self.try_apply(log_term, &ControlEntry::JobEnded { job, end: JobEnd::Stopped })?;
+                    self.try_apply(log_term, &ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None })?;
                 }
             }
             ControlEntry::AgentOrdered(signed) => {
@@ -481,7 +478,6 @@ impl ModelState {
                 }
                 job.stopped_by = Some(*by);
             }
-            ControlEntry::Newer => return Err(Refusal::Newer),
         }
         Ok(Applied::Yes)
     }
@@ -566,9 +562,8 @@ impl ModelState {
     fn consume(&mut self, step: &StepCommitted) {
         let total = self.consumed_count() + step.consumed.len() as u64;
         let mut after = self.consumed_window.map(|window| window.after);
-        // I3: a leader of revision 0 admits a rollout without tokens at any age, so it needs them all. A step of a later
-        // revision is logged only while no such node votes.
-        if step.revision() > 0 && step.version.steps() > CONSUMED_STEPS_KEPT {
+        // I3: a leader of release 0.2.0 admitted a rollout without tokens at any age, so its steps keep them all.
+        if step.metrics.is_after_release_0_2() && step.version.steps() > CONSUMED_STEPS_KEPT {
             let oldest = self.lineage.back(step.version, CONSUMED_STEPS_KEPT);
             self.consumed.retain(|by| by > oldest);
             after = Some(oldest);

@@ -90,13 +90,13 @@ pub struct Order {
 const ORDER_MARK: &[u8] = &[0];
 
 impl Text for Order {
-    fn write(&self, revision: u32) -> Vec<u8> {
-        [ORDER_MARK, &codec::encode_for(self, revision)].concat()
+    fn write(&self) -> Vec<u8> {
+        [ORDER_MARK, &encode(self)].concat()
     }
     fn write_bare(&self) -> Vec<u8> {
         codec::bare::encode(self)
     }
-    fn read(bytes: &[u8]) -> Result<(Self, bool), DecodeError> {
+    fn read(bytes: &[u8]) -> Result<Self, DecodeError> {
         codec::read_marked("agent order", ORDER_MARK, bytes)
     }
 }

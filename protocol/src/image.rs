@@ -11,8 +11,6 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-/// The [revision of the messages](crate::wire::WIRE_REVISION) from which on nodes store and train images.
-pub const IMAGE_REVISION: u32 = 2;
 /// Longest file of an image.
 pub const IMAGE_LEN_BYTES_MAX: usize = 16 << 20;
 /// Most pixels of an image: those of an 8K screen, 128 MiB when decoded.

@@ -393,26 +393,6 @@ impl JobSpec {
         )
     }
 
-    /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this job.
-    #[must_use]
-    pub fn revision(&self) -> u32 {
-        if self.resumes.is_some() || self.keep_every.is_some() || self.trainer.update_kl_target.is_some() {
-            return crate::wire::MEETING_REVISION;
-        }
-        let has_formula = self.trainer.algorithm.loss_formula().is_some() || self.advantage_formulas().next().is_some();
-        if has_formula || self.episode != EpisodeSpec::default() {
-            return crate::wire::AGENTS_REVISION;
-        }
-        if self.staleness_max > 4 || self.straggler_timeout_s.is_some() || self.draw_by_difficulty {
-            return crate::wire::POOL_REVISION;
-        }
-        let is_all_linear = self.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
-        let has_indexes = self.tasks.iter().any(|set| set.indexes().next().is_some());
-        let is_checked = self.strangers == Strangers::Checked;
-        let is_extended = self.supervised || self.teacher.is_some() || self.evaluate.patience > 0 || is_checked;
-        u32::from(is_all_linear || has_indexes || is_extended || !self.datasets.is_empty() || self.warm_start.is_some())
-    }
-
     fn validate_draw(&self) -> Result<(), JobError> {
         let has_rewards = !self.supervised && self.teacher.as_ref().is_none_or(|teacher| !teacher.alone);
         let expected = "false, as it needs a job that trains on the rewards of its own task sets";

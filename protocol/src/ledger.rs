@@ -283,12 +283,6 @@ impl Ledger {
         Some((file, self.tasks.line(task)?))
     }
 
-    /// Whether a task of the job is too long for an assignment.
-    #[must_use]
-    pub fn has_long_tasks(&self) -> bool {
-        self.tasks.has_long_tasks()
-    }
-
     /// The newest committed version, which the next step trains.
     #[must_use]
     pub fn version(&self) -> PolicyVersion {

@@ -43,7 +43,6 @@ pub mod lora;
 pub mod manifest;
 pub mod meeting;
 pub mod mix;
-pub mod next_release;
 pub mod node_status;
 mod not_finite;
 pub mod penalties;

@@ -51,19 +51,11 @@ pub enum Content {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum Layout {
-    /// That of former releases, which their nodes can serve and train: one file, with adapters merged into it.
+    /// That of release 0.2.0, which no step is written in any more: one file, with adapters merged into it.
     #[default]
     SingleFile,
     /// Files in their own precision, and adapters beside them.
     Files,
-}
-
-impl Layout {
-    /// The [revision of the messages](crate::wire::WIRE_REVISION) that a node must know to hold such weights.
-    #[must_use]
-    pub fn revision(self) -> u32 {
-        u32::from(self == Self::Files)
-    }
 }
 
 /// The manifests of several files, by name.

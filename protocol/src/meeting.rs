@@ -3,7 +3,7 @@
 //! Both sides compute the same answers from two [`BranchSummary`]s. See "When branches meet" in
 //! `docs/internals/consensus.md`.
 
-use crate::control::{Applied, ControlEntry, JobEnd, ModelState, Refusal};
+use crate::control::{Applied, ControlEntry, JobEnd, JobState, ModelState, Refusal};
 use crate::ids::{JobId, NodeId, PolicyVersion, Term};
 use crate::job::JobSpec;
 use crate::lineage::{Branch, Lineage};
@@ -11,7 +11,6 @@ use crate::pin::{self, PinnedVersion};
 use crate::planted::{self, Bug};
 use crate::roster::Roster;
 use crate::set_aside::{SET_ASIDE_MAX, SetAside};
-use crate::status::ModelStatus;
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -50,8 +49,8 @@ pub struct BranchSummary {
 /// What another branch has to know about a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobProgress {
-    /// It runs or waits, with its settings and the time of its submission. Release 0.5.0 reports neither.
-    Unfinished(Option<(Box<JobSpec>, Timestamp)>),
+    /// It runs or waits, with its settings and the time of its submission.
+    Unfinished(Box<JobSpec>, Timestamp),
     /// A user has stopped it.
     Stopped,
     /// It has finished or failed, which says nothing about the other branch.
@@ -59,10 +58,10 @@ pub enum JobProgress {
 }
 
 impl JobProgress {
-    fn new(end: Option<&JobEnd>, has_failed: bool, submission: Option<(&JobSpec, Timestamp)>) -> Self {
-        match end {
-            None => Self::Unfinished(submission.map(|(spec, at)| (Box::new(spec.clone()), at))),
-            Some(JobEnd::Stopped) if !has_failed => Self::Stopped,
+    fn of(job: &JobState) -> Self {
+        match job.end {
+            None => Self::Unfinished(Box::new(job.spec.clone()), job.at),
+            Some(JobEnd::Stopped) if job.failure.is_none() => Self::Stopped,
             Some(_) => Self::Ended,
         }
     }
@@ -87,10 +86,7 @@ impl BranchSummary {
     /// The summary of `state` by a member that stores all its weights.
     #[must_use]
     pub fn of(state: &ModelState) -> Self {
-        let jobs = state
-            .jobs
-            .iter()
-            .map(|job| (job.job, JobProgress::new(job.end.as_ref(), job.failure.is_some(), Some((&job.spec, job.at)))));
+        let jobs = state.jobs.iter().map(|job| (job.job, JobProgress::of(job)));
         Self {
             lineage: state.lineage.clone(),
             logged: state.current_version(),
@@ -101,28 +97,6 @@ impl BranchSummary {
             roster: state.roster.clone(),
             jobs: jobs.collect(),
             dropped: state.dropped,
-            ..Self::default()
-        }
-    }
-
-    /// The summary of a member of release 0.5.0, which sends none, from its status and its roster.
-    #[must_use]
-    pub fn of_status(status: ModelStatus, roster: Roster) -> Self {
-        let adapters = status.weights_delta.filter(|delta| status.reference.as_ref() == Some(&delta.base));
-        let newest = status.version.zip(status.weights);
-        let newest = newest.map(|(version, weights)| PinnedVersion { version, weights, adapters, pinned_by: None });
-        let jobs =
-            status.jobs.iter().map(|job| (job.job, JobProgress::new(job.end.as_ref(), job.failure.is_some(), None)));
-        Self {
-            lineage: status.lineage,
-            // A member that still waits for its log has no weights either, but it has no jobs.
-            dropped: newest.is_none() && !status.jobs.is_empty(),
-            logged: newest.clone(),
-            stored: newest,
-            pins: status.pins.iter().map(|(name, pin)| (name.clone(), pin.clone())).collect(),
-            roster,
-            jobs: jobs.collect(),
-            leader: status.leader,
             ..Self::default()
         }
     }
@@ -179,8 +153,8 @@ impl BranchSummary {
         let own_jobs: BTreeMap<_, _> = self.jobs.iter().map(|(job, progress)| (job, progress)).collect();
         for (job, progress) in &loser.jobs {
             match (progress, own_jobs.get(job)) {
-                (JobProgress::Stopped, Some(JobProgress::Unfinished(_))) => merge.stopped.push(*job),
-                (JobProgress::Unfinished(Some((spec, at))), None) if spec.validate().is_ok() => {
+                (JobProgress::Stopped, Some(JobProgress::Unfinished(..))) => merge.stopped.push(*job),
+                (JobProgress::Unfinished(spec, at), None) if spec.validate().is_ok() => {
                     merge.submitted.push((*job, (**spec).clone(), *at));
                 }
                 _ => {}
@@ -236,7 +210,7 @@ impl ModelState {
             self.apply(log_term, &ControlEntry::JobSubmitted { job: *job, spec: Box::new(spec.clone()), at: *at });
         }
         for job in &merge.stopped {
-            self.apply(log_term, &ControlEntry::JobEnded { job: *job, end: JobEnd::Stopped });
+            self.apply(log_term, &ControlEntry::JobEnded { job: *job, end: JobEnd::Stopped, by: None });
         }
         if merge.dropped {
             self.apply(log_term, &ControlEntry::ModelDropped);

@@ -35,9 +35,6 @@ pub enum Role {
     Client,
     /// Votes, holds rollouts, never optimizes.
     Witness,
-    /// A role that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
 impl std::fmt::Display for Role {
@@ -46,7 +43,6 @@ impl std::fmt::Display for Role {
             Self::Server => "server",
             Self::Client => "client",
             Self::Witness => "witness",
-            Self::Newer => "newer",
         })
     }
 }
@@ -134,9 +130,6 @@ pub enum Fitness {
         /// Tokens a second, forward, backward and optimizer step, over a short batch that is the same on all nodes.
         tokens_per_s: u32,
     },
-    /// A judgement that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
 impl Fitness {
@@ -145,7 +138,7 @@ impl Fitness {
     pub fn tokens_per_s(self) -> Option<u32> {
         match self {
             Self::Trains { tokens_per_s } => Some(tokens_per_s),
-            Self::Unknown | Self::TooSmall | Self::Newer => None,
+            Self::Unknown | Self::TooSmall => None,
         }
     }
 }
@@ -188,9 +181,6 @@ pub enum Intake {
     Full,
     /// It is about to leave: placement skips it, and its copies do not count.
     Draining,
-    /// A state that only newer releases know; nobody asks such a node to take copies.
-    #[serde(other)]
-    Newer,
 }
 
 /// A time for which a node gives no compute: it runs no episodes, answers no model calls and trains nothing. It still
@@ -230,8 +220,6 @@ pub struct NodeRecord {
     pub agent_slots: u32,
     /// Whether it takes new copies.
     pub intake: Intake,
-    /// The revision of the messages that it knows, [`crate::wire::revision`].
-    pub revision: u32,
     /// Whether it gives no compute now.
     pub paused: Option<Pause>,
     /// The invitation by which it came, until the models' logs have taken it in.
@@ -249,16 +237,6 @@ pub struct NodeRecord {
 }
 
 impl NodeRecord {
-    /// The node's release. Releases before 0.4.0 all call themselves 0.1.0, and differ in their revision.
-    #[must_use]
-    pub fn release(&self) -> &str {
-        match (self.version.as_str(), self.revision) {
-            ("0.1.0", 0) => "0.2.0",
-            ("0.1.0", _) => "0.3.0",
-            (version, _) => version,
-        }
-    }
-
     /// Keeps the record within its limit. It shortens the reasons, of which a later one is empty if there are many, and
     /// then leaves out the last unserved models and the last served ones.
     pub fn shorten(&mut self) {

@@ -91,8 +91,8 @@ impl JobSpec {
         self.steps_before().saturating_add(self.steps)
     }
 
-    /// Whether the model keeps checkpoints of this job, and after its end all that a resume needs. Replicas of release
-    /// 0.5.0 would keep neither, and a job names its submitter only if there are none.
+    /// Whether the model keeps checkpoints of this job, and after its end all that a resume needs. Only jobs
+    /// of release 0.6.0 or newer do, and only those name their submitter.
     #[must_use]
     pub fn keeps_state(&self) -> bool {
         self.submitted_by.is_some()

@@ -35,9 +35,7 @@ pub const ENVELOPE_MAGIC: [u8; 4] = *b"STRL";
 /// agent, turns name theirs, rewards may be of turns or agents, and it has the end of what the agent wrote. 4: the body
 /// can grow. 5: the timelines follow the rest as a tree of tokens.
 pub const ENVELOPE_VERSION: u16 = 5;
-/// The [revision of the messages](crate::wire::WIRE_REVISION) from which on nodes read trees.
-pub const TREE_REVISION: u32 = 1;
-/// Format that has each timeline whole. Nodes of every revision read it.
+/// Format that has each timeline whole.
 const ENVELOPE_VERSION_WHOLE: u16 = 4;
 /// Format whose body is plain postcard, see [`bare`].
 const ENVELOPE_VERSION_BARE: u16 = 3;
@@ -55,8 +53,7 @@ pub const TIMELINE_TOKENS_MAX: usize = 2 << 20;
 /// Most tokens of all prompts and completions together in a rollout that is a tree. Verifying the receipts hashes each
 /// of them: some 200 MiB, about a second.
 pub const CALL_TOKENS_MAX: usize = 64 << 20;
-/// Fewest shared tokens, of some 8 bytes each, for which a rollout is sealed as a tree. All others keep the format that
-/// an older node reads too, should one join later.
+/// Fewest shared tokens, of some 8 bytes each, for which a rollout is sealed as a tree. All others are sealed whole.
 const SHARED_TOKENS_MIN: usize = 16 << 10;
 
 /// Cause of a turn's end.
@@ -521,29 +518,20 @@ impl Rollout {
         }
     }
 
-    /// [`Rollout::seal_for`] readers of any revision.
-    ///
-    /// # Errors
-    /// As [`Rollout::seal_for`].
-    pub fn seal(&self, signer: &dyn Signer) -> Result<SealedRollout, RolloutError> {
-        self.seal_for(signer, 0)
-    }
-
-    /// Seals the record as `signer`, which must be [`Rollout::gateway`], for readers that know `revision` of the
-    /// messages. Timelines that share much are sealed as a tree if the readers know [`TREE_REVISION`]. So are those that
-    /// fit into no other envelope, whoever reads them.
+    /// Seals the record as `signer`, which must be [`Rollout::gateway`]. Timelines that share much are sealed as a tree,
+    /// and so are those that fit into no other envelope.
     ///
     /// # Errors
     /// [`RolloutError::Field`] or [`RolloutError::Tree`] when a field is out of range, so that nothing invalid is ever
     /// sealed.
-    pub fn seal_for(&self, signer: &dyn Signer, revision: u32) -> Result<SealedRollout, RolloutError> {
+    pub fn seal(&self, signer: &dyn Signer) -> Result<SealedRollout, RolloutError> {
         // Sealing checks what verification checks: a leader would refuse the rollout only when its agent is gone.
         self.check()?;
         let as_tree = |tree| {
             let body = TreeBody { rollout: Self { timelines: Timelines::default(), ..self.clone() }, tree };
             body.check().map(|()| Envelope::signed(ENVELOPE_VERSION, encode(&body), signer))
         };
-        let may_share = revision >= TREE_REVISION && self.timelines.len() > 1;
+        let may_share = self.timelines.len() > 1;
         let tree = may_share.then(|| Tree::of(&self.timelines)).filter(|tree| tree.shared_len() >= SHARED_TOKENS_MIN);
         let mut bytes = match tree.map(as_tree) {
             Some(Ok(bytes)) => bytes,
@@ -551,7 +539,7 @@ impl Rollout {
         };
         if bytes.len() > ROLLOUT_LEN_BYTES_MAX && !self.message_log.is_empty() {
             // An episode's room is counted in tokens, and its messages must not keep it from training.
-            return Self { message_log: Vec::new(), ..self.clone() }.seal_for(signer, revision);
+            return Self { message_log: Vec::new(), ..self.clone() }.seal(signer);
         }
         if bytes.len() > ROLLOUT_LEN_BYTES_MAX {
             bytes = as_tree(Tree::of(&self.timelines))?;

@@ -8,7 +8,7 @@ use crate::job::JobSpec;
 use crate::ledger::Bottleneck;
 use crate::ledger::{FailingShare, Failures, Ledger};
 use crate::lineage::Lineage;
-use crate::manifest::{DeltaManifest, Layout, Manifest};
+use crate::manifest::{DeltaManifest, Manifest};
 use crate::pin::Pins;
 use crate::record::Fitness;
 use crate::set_aside::SetAside;
@@ -65,9 +65,6 @@ pub struct ModelStatus {
     /// The servers that the model was moved to; empty if it was not moved.
     #[serde(default)]
     pub servers: BTreeSet<NodeId>,
-    /// The form of the model's weights; `starling model upgrade` leaves that of former releases.
-    #[serde(default)]
-    pub layout: Layout,
     /// The versions that are kept by name.
     #[serde(default)]
     pub pins: Pins,
@@ -104,9 +101,6 @@ pub enum Blocker {
     Clients,
     /// Judges that give scores: one cannot be reached, or fails group after group.
     Judges,
-    /// Something that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
 /// A leader's present work. It never waits without saying for what.
@@ -116,7 +110,7 @@ pub struct Activity {
     pub doing: String,
     /// Begin of the work, milliseconds since the epoch.
     pub since_ms: u64,
-    /// `doing` without the text of agents and judges that it quotes; empty from a node of an older release.
+    /// `doing` without the text of agents and judges that it quotes.
     #[serde(default)]
     pub redacted: String,
 }
@@ -145,7 +139,7 @@ pub struct JobStatus {
     /// The version of its best evaluation.
     #[serde(default)]
     pub best: Option<PolicyVersion>,
-    /// Null from a node of an older release, and on an untrusted node.
+    /// Null on an untrusted node.
     #[serde(default)]
     pub settings: Option<JobSettings>,
     /// Why the leader has stopped the job, if it could not be trained.

@@ -36,7 +36,6 @@ use crate::rollout::Rollout;
 use crate::shared_step::{ServerShare, Unshared};
 use crate::time::Timestamp;
 use crate::volunteers::Contribution;
-use crate::wire::{AGENTS_REVISION, MEETING_REVISION, POOL_REVISION};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -128,38 +127,35 @@ pub struct StepMetrics {
     pub train_ms: u64,
     /// Time until a second node held the new weights, milliseconds.
     pub replicate_ms: u64,
-    /// Completion lengths and agents' metrics of the consumed episodes; null while a voter runs an older release.
+    /// Completion lengths and agents' metrics of the consumed episodes.
     pub rollout_stats: Option<RolloutStats>,
     /// The cause that most of the groups with equal rewards share, if one is known.
     pub equal_rewards_cause: Option<EqualRewardsCause>,
     /// Samples that did not fit into the trainer's memory, if there were any.
     pub left_out: Option<LeftOutSamples>,
-    /// The engines that made the step; null while a voter runs an older release.
+    /// The engines that made the step.
     pub engines: Option<StepEngines>,
     /// Estimate of the reverse KL divergence from the job's teacher, nats a token; null without a teacher.
     pub teacher_kl: Option<f64>,
     /// The tokens of each volunteer, in a job with `strangers = "checked"`.
     #[serde(default)]
     pub volunteers: BTreeMap<NodeId, Contribution>,
-    /// What limited the steps just before this one; null in a leader's first two steps, in a job without episodes, and
-    /// while a voter runs an older release.
+    /// What limited the steps just before this one; null in a leader's first two steps, in a job without episodes.
     pub bottleneck: Option<Bottleneck>,
-    /// The episodes that did not train, since the step before; null in a job without episodes, and while a voter runs an
-    /// older release.
+    /// The episodes that did not train, since the step before; null in a job without episodes.
     pub unused: Option<UnusedEpisodes>,
     /// Null if no sample has an image.
     pub images: Option<StepImages>,
-    /// Null if no completion had a grammar, and while a voter runs an older release.
+    /// Null if no completion had a grammar.
     pub grammar: Option<StepGrammar>,
-    /// How the consumed episodes ended, and how many failed since the step before; null in a job without episodes, and
-    /// while a voter runs an older release.
+    /// How the consumed episodes ended, and how many failed since the step before; null in a job without episodes.
     pub episode_stats: Option<EpisodeStats>,
     /// The lowest reward so far of each task set that has had a negative one, unless the job sets `episode.limit_reward`.
     #[serde(default)]
     pub lowest_rewards: BTreeMap<String, f32>,
     /// A task set whose reward stays far below its earlier best, if there is one.
     pub reward_drop: Option<RewardDrop>,
-    /// The names of those `volunteers` that have one; empty while a voter runs an older release.
+    /// The names of those `volunteers` that have one.
     #[serde(default)]
     pub volunteer_names: BTreeMap<NodeId, String>,
     /// The volunteers that have passed their trial, for a leader that hears of them from no other node.
@@ -173,21 +169,20 @@ pub struct StepMetrics {
     #[serde(default, deserialize_with = "not_finite::numbers")]
     #[schemars(with = "BTreeMap<String, Option<f64>>")]
     pub advantage_formula: BTreeMap<String, f64>,
-    /// What each invited server did for the step; empty if there is only one, and while a voter runs an older release.
+    /// What each invited server did for the step; empty if there is only one.
     #[serde(default)]
     pub servers: BTreeMap<NodeId, ServerShare>,
     /// Why the leader shares no steps with the other `servers`, if it does not.
     pub unshared: Option<Unshared>,
-    /// The groups whose `limit_reward` was not the one that follows from the job and `lowest_rewards`; empty while a voter
-    /// runs an older release.
+    /// The groups whose `limit_reward` was not the one that follows from the job and `lowest_rewards`.
     #[serde(default)]
     pub limit_rewards: Vec<LimitReward>,
     /// KL divergence between the policies before and after the update, in the same terms as `mismatch_kl`; null if the step
-    /// did not measure it, and while a voter runs an older release.
+    /// did not measure it.
     pub update_kl: Option<f64>,
     /// The factor of the learning rate in the following steps, if this step has steered it.
     pub rate_factor: Option<f64>,
-    /// A setting that would make the job learn faster, in the step that found it; null while a voter runs an older release.
+    /// A setting that would make the job learn faster, in the step that found it.
     pub advice: Option<Advice>,
 }
 
@@ -222,8 +217,18 @@ impl StepMetrics {
         all
     }
 
-    fn needs_agents_revision(&self) -> bool {
-        self.grammar.is_some()
+    /// Whether the step has a figure that release 0.2.0 did not know. The effect of stored steps depends on it, so a new
+    /// figure does not belong here.
+    pub(crate) fn is_after_release_0_2(&self) -> bool {
+        self.engines.is_some()
+            || self.rollout_stats.is_some()
+            || self.equal_rewards_cause.is_some()
+            || self.left_out.is_some()
+            || !self.volunteers.is_empty()
+            || self.bottleneck.is_some()
+            || self.unused.is_some()
+            || self.images.is_some()
+            || self.grammar.is_some()
             || self.episode_stats.is_some()
             || !self.lowest_rewards.is_empty()
             || self.reward_drop.is_some()
@@ -233,7 +238,10 @@ impl StepMetrics {
             || self.unshared.is_some()
             || !self.loss_formula.is_empty()
             || !self.advantage_formula.is_empty()
-            || self.equal_rewards_cause.is_some_and(EqualRewardsCause::is_of_policy)
+            || !self.limit_rewards.is_empty()
+            || self.update_kl.is_some()
+            || self.rate_factor.is_some()
+            || self.advice.is_some()
     }
 
     /// The tokens of all volunteers together; `None` if none took part.
@@ -291,53 +299,6 @@ pub struct StepCommitted {
     /// One for each group, if the job draws its tasks by difficulty.
     #[serde(default)]
     pub outcomes: Vec<GroupOutcome>,
-}
-
-impl StepCommitted {
-    /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this step.
-    #[must_use]
-    pub fn revision(&self) -> u32 {
-        let StepMetrics { rollout_stats, equal_rewards_cause, left_out, engines, volunteers, .. } = &self.metrics;
-        let StepMetrics { limit_rewards, update_kl, rate_factor, advice, .. } = &self.metrics;
-        if !limit_rewards.is_empty() || update_kl.is_some() || rate_factor.is_some() || advice.is_some() {
-            return MEETING_REVISION;
-        }
-        if self.metrics.needs_agents_revision() {
-            return AGENTS_REVISION;
-        }
-        if self.metrics.bottleneck.is_some() || self.metrics.unused.is_some() || self.metrics.images.is_some() {
-            return POOL_REVISION;
-        }
-        let has_figures = rollout_stats.is_some() || equal_rewards_cause.is_some() || left_out.is_some();
-        u32::from(has_figures || engines.is_some() || !volunteers.is_empty())
-    }
-
-    /// The step without the figures of the newest revision that it uses.
-    #[must_use]
-    pub fn for_older_voters(mut self) -> Self {
-        if self.revision() == MEETING_REVISION {
-            self.metrics.limit_rewards.clear();
-            (self.metrics.update_kl, self.metrics.rate_factor, self.metrics.advice) = (None, None, None);
-        } else if self.revision() == AGENTS_REVISION {
-            self.metrics.grammar = None;
-            self.metrics.episode_stats = None;
-            self.metrics.lowest_rewards.clear();
-            self.metrics.reward_drop = None;
-            self.metrics.volunteer_names.clear();
-            self.metrics.accepted_volunteers.clear();
-            self.metrics.servers.clear();
-            self.metrics.unshared = None;
-            self.metrics.loss_formula.clear();
-            self.metrics.advantage_formula.clear();
-            self.metrics.equal_rewards_cause.take_if(|cause| cause.is_of_policy());
-        } else if self.revision() == POOL_REVISION {
-            (self.metrics.bottleneck, self.metrics.unused, self.metrics.images) = (None, None, None);
-        } else {
-            (self.metrics.rollout_stats, self.metrics.equal_rewards_cause, self.metrics.left_out) = (None, None, None);
-            (self.metrics.engines, self.metrics.volunteers) = (None, BTreeMap::new());
-        }
-        self
-    }
 }
 
 /// A committed step for people and plots, without its manifests and lists.
@@ -402,15 +363,13 @@ pub struct EvalScore {
     #[serde(deserialize_with = "not_finite::numbers")]
     #[schemars(with = "BTreeMap<u32, Option<f64>>")]
     pub pass_at: BTreeMap<u32, f64>,
-    /// Completion lengths and agents' metrics of the sampled episodes, or of the greedy ones if there are no others;
-    /// null while a voter runs an older release.
+    /// Completion lengths and agents' metrics of the sampled episodes, or of the greedy ones if there are no others.
     pub rollout_stats: Option<RolloutStats>,
     /// Cross-entropy on the held-out transcripts of a supervised job, nats a token.
     pub loss: Option<f64>,
     /// Estimate of the reverse KL divergence from the job's teacher on the sampled episodes, nats a token.
     pub teacher_kl: Option<f64>,
-    /// How the sampled episodes ended, or the greedy ones if there are no others. This and the following fields are null or
-    /// empty while a voter runs an older release.
+    /// How the sampled episodes ended, or the greedy ones if there are no others.
     pub episode_stats: Option<EpisodeStats>,
     /// How the greedy episodes ended, if the evaluation has sampled ones too.
     pub greedy_episode_stats: Option<EpisodeStats>,
@@ -460,31 +419,4 @@ pub struct EvaluationCompleted {
     pub version: PolicyVersion,
     /// By the name of the task set.
     pub scores: BTreeMap<String, EvalScore>,
-}
-
-impl EvaluationCompleted {
-    /// The [revision of the messages](crate::wire::WIRE_REVISION) that knows all of this evaluation.
-    #[must_use]
-    pub fn revision(&self) -> u32 {
-        if self.scores.values().any(|score| score.episode_stats.is_some()) {
-            return AGENTS_REVISION;
-        }
-        u32::from(self.scores.values().any(|score| score.rollout_stats.is_some()))
-    }
-
-    /// The evaluation without the figures of the newest revision that it uses.
-    #[must_use]
-    pub fn for_older_voters(mut self) -> Self {
-        let revision = self.revision();
-        for score in self.scores.values_mut() {
-            score.episode_stats = None;
-            score.greedy_episode_stats = None;
-            score.pass_all.clear();
-            score.stderr = None;
-            score.greedy_ci95 = None;
-            score.limit_reward = None;
-            score.rollout_stats.take_if(|_| revision < AGENTS_REVISION);
-        }
-        self
-    }
 }

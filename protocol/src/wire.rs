@@ -16,37 +16,14 @@ use crate::assignment::SignedLease;
 use crate::ids::{EpisodeId, Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId};
 use crate::image::{ImageId, ImageSpan};
 use crate::manifest::{DeltaManifest, Manifest};
-use crate::next_release;
 use crate::penalties::Penalties;
 use crate::record::SignedRecord;
 use crate::rollout::{Draw, FinishReason, Grammar, GrammarPosition, Receipt};
 use serde::{Deserialize, Serialize};
 
-/// Version of the messages, a part of every protocol's and topic's name. Nodes of different versions do not understand
-/// each other, and say so when they meet. Since 8 messages can grow, see [`crate::codec`]: additions leave it as it is.
-pub const WIRE_VERSION: u32 = 8;
-/// Number of the newest addition to the messages that nodes ask for before they use it, as leaders do before they put
-/// something new into a model's log. See `docs/internals/development.md`.
-pub const WIRE_REVISION: u32 = 4;
-
-/// The revision of release 0.6.0, from which on branches that meet compare their training.
-pub const MEETING_REVISION: u32 = 4;
-
-/// The revision that knows the ends and budgets of episodes, training under a grammar, tokens that a client vouches for,
-/// formulas, and shared steps.
-pub const AGENTS_REVISION: u32 = 3;
-
-/// The revision from which on leaders answer [`JobAsk::ClaimGroup`], and give unscored episodes no advantage.
-pub const GROUP_CLAIM_REVISION: u32 = 2;
-/// The revision that knows [`BlobCall::Offer`], completions with several receipts, a staleness above 4, and the
-/// bottleneck of a step.
-pub const POOL_REVISION: u32 = 2;
-
-/// The revision of the messages that the running node knows.
-#[must_use]
-pub fn revision() -> u32 {
-    WIRE_REVISION + u32::from(next_release::is_on())
-}
+/// The protocol number, a part of every protocol's and topic's name. Nodes talk only if theirs are equal, so a release that
+/// changes a message raises it.
+pub const WIRE_VERSION: u32 = 9;
 
 /// Longest request or response: four chunks or one rollout, with room for the frame.
 pub const CALL_LEN_BYTES_MAX: usize = (4 << 20) + (64 << 10);
@@ -89,7 +66,7 @@ impl Service {
         }
     }
 
-    /// The service of a call's first byte; `None` for services of newer releases.
+    /// The service of a call's first byte, if it names one.
     #[must_use]
     pub fn from_byte(b: u8) -> Option<Self> {
         let all = [
@@ -153,7 +130,7 @@ pub enum RolloutCall {
         after: Option<RolloutId>,
         /// Most ids in the answer.
         limit: u32,
-        /// Leaves out the rollouts that cannot count any more. Replicas of release 0.5.0 ignore it.
+        /// Leaves out the rollouts that cannot count any more.
         only: Option<UsableRollouts>,
     },
     /// Which of these do you hold, and which does your log say are consumed? At most [`HAVE_MAX`].
@@ -308,19 +285,15 @@ pub struct Generate {
     pub call: u32,
     /// Proof that the caller may run the episode. Strangers get no answer without it.
     pub lease: Option<Box<SignedLease>>,
-    /// Whether the server is to send [`GenerateFrame::Progress`], which older releases cannot read.
-    pub wants_progress: bool,
     /// The server holds the request until it has a version of at least as many steps.
     pub oldest_version: PolicyVersion,
     /// Whether the server may answer with [`GenerateFrame::Interrupted`].
     pub can_move: bool,
     /// The images of the prompt. The server fetches those that it lacks from the caller.
     pub images: Vec<ImageSpan>,
-    /// A full server admits requests with a lower number first. It grows with the step that trains the episode. It is 0
-    /// for evaluations and applications, which somebody waits for, and from clients of release 0.4.0.
+    /// A full server admits requests with a lower number first. It is the number of the step that trains the episode, and 0
+    /// for evaluations and applications, which somebody waits for.
     pub priority: u32,
-    /// Orders the requests of priority 1, which a model's first steps share. It is 0 from clients of release 0.5.0.
-    pub tie_break: u8,
     /// Whether the agent reads nothing before the completion ends, so that tokens can be drawn again. Servers are not
     /// told.
     #[serde(skip)]
@@ -328,16 +301,6 @@ pub struct Generate {
 }
 
 impl Generate {
-    /// The request's priority in an engine's queue, where the lowest goes first.
-    #[must_use]
-    pub fn queue_priority(&self) -> u32 {
-        match self.priority {
-            0 => 0,
-            1 => 1 + u32::from(self.tie_break),
-            later => later.saturating_add(u8::MAX.into()),
-        }
-    }
-
     /// The grammar as a rollout stores it.
     #[must_use]
     pub fn stored_grammar(&self) -> Option<Grammar> {
@@ -409,9 +372,6 @@ pub enum Delay {
     /// The server's device also trains, so this request would slow the step down. This is advice for routing: it comes
     /// before the engine has the request, and only if that has a [priority](Generate::priority) and can move.
     SharedDevice,
-    /// A reason that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
 /// Frames from the server.
@@ -438,7 +398,7 @@ pub enum GenerateFrame {
         /// The cause in words.
         reason: String,
     },
-    /// The server works, and has had no token for a second or more. Only for [`Generate::wants_progress`].
+    /// The server works, and has had no token for a second or more.
     Progress(Delay),
     /// The server pauses, and signs for all tokens of this stream so that another can go on.
     Interrupted(Receipt),

@@ -3,6 +3,7 @@
 
 mod advice;
 mod callers;
+mod layouts;
 mod ledger;
 mod trust;
 mod weights;

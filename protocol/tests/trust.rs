@@ -7,7 +7,7 @@ use starling_protocol::codec::{bare, decode, encode};
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::{
     Draw, ENVELOPE_MAGIC, FinishReason, Grammar, GrammarPosition, Receipt, Rollout, RolloutError, Sampled,
-    SealedRollout, TREE_REVISION, Timeline, Turn, TurnReceipt, VerifiedRollout, verify_rollout,
+    SealedRollout, Timeline, Turn, TurnReceipt, VerifiedRollout, verify_rollout,
 };
 use starling_protocol::roster::{Distrust, Level, Strangers};
 use starling_protocol::signed::{Domain, Signature};
@@ -454,18 +454,16 @@ fn version(sealed: &SealedRollout) -> u8 {
 }
 
 #[test]
-fn a_rollout_is_a_tree_where_its_readers_know_trees_and_it_saves_much() {
-    for (turns, step, for_old, for_new) in [(5, 100, 4, 4), (20, 640, 4, 5), (50, 640, 5, 5)] {
+fn a_rollout_is_a_tree_where_that_saves_much() {
+    for (turns, step, envelope) in [(5, 100, 4), (20, 640, 5), (50, 640, 5)] {
         let rollout = long_episode(turns, step);
-        let [old, new] = [0, TREE_REVISION].map(|revision| rollout.seal_for(&GATEWAY, revision).unwrap());
-        assert_eq!((version(&old), version(&new)), (for_old, for_new), "{turns} turns");
-        for sealed in [old, new] {
-            let verified = verify_rollout(sealed.id, &sealed.bytes, &GATEWAY).unwrap();
-            assert_eq!((&verified.rollout, verified.oldest_version()), (&rollout, Some(PolicyVersion(1))));
-            if version(&sealed) == 5 {
-                assert!(!verified.rollout.timelines.is_expanded());
-                assert!(sealed.bytes.len() < (turns * (3 * step + 300)) as usize, "{}", sealed.bytes.len());
-            }
+        let sealed = rollout.seal(&GATEWAY).unwrap();
+        assert_eq!(version(&sealed), envelope, "{turns} turns");
+        let verified = verify_rollout(sealed.id, &sealed.bytes, &GATEWAY).unwrap();
+        assert_eq!((&verified.rollout, verified.oldest_version()), (&rollout, Some(PolicyVersion(1))));
+        if envelope == 5 {
+            assert!(!verified.rollout.timelines.is_expanded());
+            assert!(sealed.bytes.len() < (turns * (3 * step + 300)) as usize, "{}", sealed.bytes.len());
         }
     }
 }
@@ -473,7 +471,7 @@ fn a_rollout_is_a_tree_where_its_readers_know_trees_and_it_saves_much() {
 #[test]
 fn a_tree_has_the_receipts_and_the_signature_of_its_own_tokens_only() {
     let verify = |bytes: &[u8]| verify_rollout(RolloutId::of(bytes), bytes, &GATEWAY).unwrap_err();
-    let seal = |rollout: &Rollout| rollout.seal_for(&GATEWAY, TREE_REVISION).unwrap();
+    let seal = |rollout: &Rollout| rollout.seal(&GATEWAY).unwrap();
     let mut forged = long_episode(20, 640);
     forged.timelines.iter_mut().skip(7).for_each(|t| t.tokens[3] = 9);
     assert!(matches!(verify(&seal(&forged).bytes), RolloutError::BadReceipt { turn: 7, .. }));
@@ -487,7 +485,7 @@ fn a_tree_that_would_take_too_long_to_verify_is_refused() {
     let mut rollout = long_episode(50, 640);
     let last = rollout.turns[49].clone();
     rollout.turns.resize(2200, last);
-    let error = rollout.seal_for(&GATEWAY, TREE_REVISION).unwrap_err();
+    let error = rollout.seal(&GATEWAY).unwrap_err();
     assert!(matches!(&error, RolloutError::Tree { field, .. } if field == "turns"), "{error}");
 }
 

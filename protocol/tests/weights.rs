@@ -73,7 +73,7 @@ fn adapters_and_what_they_lie_on_are_kept_in_place_of_the_weights_that_they_make
         assert_eq!(state.served_manifests().cloned().collect::<Vec<_>>(), [named(&adapters), named("base")]);
     }
     // The next job leads on from these very weights.
-    apply(&mut state, &[ControlEntry::JobEnded { job: FIRST, end: JobEnd::Finished }]);
+    apply(&mut state, &[ControlEntry::JobEnded { job: FIRST, end: JobEnd::Finished, by: None }]);
     assert_eq!(["weights 3", "base"].map(|m| needs(&state, m)), [true, true]);
     let step = step(SECOND, 4, "weights 4", Some(("weights 3", "adapters 4")));
     apply(&mut state, &[ControlEntry::StepCommitted(Box::new(step))]);
@@ -121,7 +121,6 @@ fn a_pinned_version_is_needed_until_it_is_unpinned_or_given_up() {
     for (step, name) in steps.iter().zip(["one", "two", "three"]) {
         apply(&mut state, &[ControlEntry::StepCommitted(Box::new(step.clone()))]);
         let pinned = ControlEntry::VersionPinned { name: name.into(), pin: state.current_version().map(Box::new) };
-        assert_eq!(pinned.revision(), 1);
         apply(&mut state, &[pinned]);
     }
     assert_eq!(["adapters 1", "adapters 2", "weights 1"].map(|m| needs(&state, m)), [true, true, false]);
@@ -137,7 +136,7 @@ fn of_two_jobs_that_resume_one_version_the_second_fails() {
     let mut state = model();
     let trained =
         |job, version| ControlEntry::StepCommitted(Box::new(step(job, version, "weights", Some(("base", "adapters")))));
-    let ended = |job| ControlEntry::JobEnded { job, end: JobEnd::Stopped };
+    let ended = |job| ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None };
     apply(&mut state, &[trained(FIRST, 1), ended(FIRST), ended(SECOND)]);
     let point = state.resume_point(state.version).unwrap();
     let spec = Box::new(JobSpec { resumes: Some(point.place()), ..point.source.spec });

@@ -23,6 +23,8 @@ from typing import Any
 
 from ._errors import Error, error_in, notify
 
+# The package works with the node of its own release only.
+RELEASE = "0.6.0"
 # How long a node may take to start, to end, or to answer again after a restart or an election.
 PATIENCE_S = 120
 # A completion may wait for a server; the node ends what takes too long by itself.
@@ -157,9 +159,11 @@ class Node:
             version = self.request("/starling/v1/status", timeout_s=PATIENCE_S)["version"]
         except Refused:
             return False
-        # The releases before 0.4.0 all call themselves so.
-        if version == "0.1.0":
-            raise Error(f"the node on {self.data} runs an older release than this package: restart it with {self._program}")
+        if version != RELEASE:
+            raise Error(
+                f"the node on {self.data} runs release {version}, and this package is release {RELEASE}: "
+                "upgrade the older of the two, and restart the node"
+            )
         return True
 
     def _start(self, options: Sequence[str]) -> None:

@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 /// Faults without a length: they end as soon as they begin.
-const AT_ONCE: [&str; 7] = ["crash", "stop", "release", "mass_leave", "join", "disk_corrupt", "clock_jump"];
+const AT_ONCE: [&str; 6] = ["crash", "stop", "mass_leave", "join", "disk_corrupt", "clock_jump"];
 
 /// A time without a step of a model that could have made one.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -84,9 +84,12 @@ pub enum StoreError {
     /// The store was written by a much older or by a newer version of Starling. Nothing changed. Permanent for this
     /// binary.
     #[error(
-        "store {path}: format {got}, this program knows {FORMAT_VERSION_MIN} to {expected}: start the {} program that \
-         wrote it, or this one with another --data folder",
-        if .got > .expected { "newer" } else { "older" }
+        "store {path}: format {got}, this program knows {FORMAT_VERSION_MIN} to {expected}: start {}, or this \
+         program with another --data folder",
+        match .release {
+            Some(release) => format!("release {release}, which wrote it"),
+            None => "the program that wrote it".into(),
+        }
     )]
     Format {
         /// The store's directory.
@@ -95,6 +98,8 @@ pub enum StoreError {
         expected: u32,
         /// The store's format version; 0 when it has none although it holds data.
         got: u32,
+        /// The release that gave the store its format. Formats before 9 do not say.
+        release: Option<String>,
     },
     /// The store has a column family that this binary does not know: it is newer. Nothing changed. Permanent
     /// for this binary.

@@ -9,7 +9,7 @@ use crate::error::StoreError;
 use crate::file_dir::FileDir;
 use crate::files;
 use crate::schema::FORMAT_VERSION_PLAIN;
-use crate::schema::{FORMAT_KEY, FORMAT_VERSION, FORMAT_VERSION_MIN, PLAIN_VALUES_KEY};
+use crate::schema::{FORMAT_KEY, FORMAT_VERSION, FORMAT_VERSION_MIN, PLAIN_VALUES_KEY, RELEASE_KEY};
 use crate::store::FileOp;
 use crate::store::{Batch, Durability, Family, KeyValue, Op, Store};
 use parking_lot::Mutex;
@@ -204,7 +204,8 @@ impl RocksStore {
     }
 
     fn check_or_write_format(&self) -> Result<(), StoreError> {
-        let format = |got| StoreError::Format { path: self.path.clone(), expected: FORMAT_VERSION, got };
+        let release = self.get(Family::Meta, RELEASE_KEY)?.map(|bytes| String::from_utf8_lossy(&bytes).into_owned());
+        let format = |got| StoreError::Format { path: self.path.clone(), expected: FORMAT_VERSION, got, release };
         match self.get(Family::Meta, FORMAT_KEY)? {
             Some(bytes) => {
                 let got = <[u8; 4]>::try_from(bytes.as_slice()).map(u32::from_be_bytes).unwrap_or(0);
@@ -237,6 +238,7 @@ impl RocksStore {
             batch.put(Family::Meta, PLAIN_VALUES_KEY, []);
         }
         batch.put(Family::Meta, FORMAT_KEY, FORMAT_VERSION.to_be_bytes());
+        batch.put(Family::Meta, RELEASE_KEY, env!("CARGO_PKG_VERSION"));
         self.write(batch, Durability::Synced)
     }
 

@@ -6,8 +6,8 @@
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId};
 
-/// Version of the layout on disk. From 7 on values can grow, see `starling_protocol::codec`; from 8 on weights are files.
-pub const FORMAT_VERSION: u32 = 8;
+/// The store format. A release that changes a key or a stored type raises it.
+pub const FORMAT_VERSION: u32 = 9;
 
 /// The newest layout whose values are plain postcard.
 pub const FORMAT_VERSION_PLAIN: u32 = 6;
@@ -17,6 +17,9 @@ pub const FORMAT_VERSION_MIN: u32 = 6;
 
 /// Key of the format version in `Meta`.
 pub const FORMAT_KEY: &[u8] = b"format_version";
+
+/// Key in `Meta` of the release that gave the store its format, which an older one names when it refuses the store.
+pub const RELEASE_KEY: &[u8] = b"release";
 
 /// Key in `Meta` that is there while a store has values of a former format.
 pub const PLAIN_VALUES_KEY: &[u8] = b"plain_values";
@@ -72,11 +75,7 @@ pub fn optimizer_state_key(model: &ModelName, version: PolicyVersion) -> Vec<u8>
     [b"optimizer_state/".to_vec(), numbered_key(model, version.0)].concat()
 }
 
-/// The bytes in lower-case hexadecimal, two digits each.
-#[must_use]
-pub fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|b| format!("{b:02x}")).collect()
-}
+pub use hex::encode as hex;
 
 /// The smallest key above all keys that begin with `prefix`; `None` when there is none.
 #[must_use]
@@ -211,7 +210,7 @@ mod tests {
         assert_eq!(file_chunk_prefix(hash), [b"file_chunk/".as_slice(), &hash.0].concat());
         assert_eq!(corrupt_file_key(hash), [b"corrupt_file/".as_slice(), &hash.0].concat());
         assert_eq!(optimizer_state_key(&model("m"), PolicyVersion(2)), b"optimizer_state/\x01m\0\0\0\0\0\0\0\x02");
-        assert_eq!((FORMAT_VERSION, FORMAT_KEY), (8, b"format_version".as_slice()));
+        assert_eq!((FORMAT_VERSION, FORMAT_KEY), (9, b"format_version".as_slice()));
     }
 
     #[test]

@@ -134,22 +134,39 @@ class TwoServers(Mesh):
 
 @acceptance
 class PreviousRelease(Mesh):
-    def test_its_idle_branch_does_not_replace_the_training_of_upgraded_servers(self):
-        self.programs["c"] = os.environ["STARLING_TEST_PREVIOUS"]
+    """STARLING_TEST_PREVIOUS is the program of the previous release, whose protocol number differs."""
+
+    def test_an_upgraded_server_waits_for_the_others_and_no_step_is_lost(self):
+        self.programs = dict.fromkeys(["a", "b", "c", "client"], os.environ["STARLING_TEST_PREVIOUS"])
         self.start_all("abc", AGENT)
-        self.submit_small_job(60)
+        self.submit_small_job(100_000)
         self.wait_for_voters("c", 3)
         self.wait_for_steps("c", 1)
-        self.stop("c")
-        self.assertLess(self.steps("a"), 60)
-        until(lambda: self.steps("a") == 60, 1200)
-        self.stop("a", "b", "client")
-        self.start("c", "node", "run", *SERVER)
-        until(lambda: self.model("c").get("line", {}).get("generation") == 1, 180)
+
+        def upgrade(names):
+            self.stop(*names)
+            for name in names:
+                del self.programs[name]
+                self.start(name, "node", "run", *(["--role", "client", *AGENT] if name == "client" else SERVER))
+
+        def status(name):
+            return self.run_command(name, "status").stdout
+
+        upgrade(["c"])
+        # A command that needs a leader is what would make the lone server open a generation, after one minute.
+        deadline = time.monotonic() + 90
+        while time.monotonic() < deadline:
+            self.run_command("c", "checkpoint", "pin", "m", "alone")
         for name in "ab":
-            self.start(name, "node", "run", *SERVER)
-        until(lambda: all(self.model(name).get("line", {}).get("generation") == 2 for name in "abc"))
-        until(lambda: all(self.steps(name) == 60 for name in "abc"))
+            self.assertRegex(status("c"), "these voters run another release: [^.]*" + self.command(name, "status")["node"][:8])
+        self.assertIn("upgrade that node", status("c"))
+        self.assertIn("update this node", status("a") + status("b"))
+        self.assertEqual(self.model("c")["line"]["generation"], 0)
+        steps = self.steps("a")
+        self.assertGreater(steps, self.steps("c"))
+        upgrade(["client", "a", "b"])
+        until(lambda: all(self.steps(name) > steps + 3 for name in "abc"))
+        self.assertEqual([self.model(name)["line"]["generation"] for name in "abc"], [0, 0, 0])
         self.passed()
 
 

@@ -354,33 +354,5 @@ class SharedSteps(unittest.TestCase):
         self.assertTrue(alone > 0.1 and shared >= 0.8 * alone and share >= 1 / 3)
 
 
-@acceptance
-class FormerRelease(unittest.TestCase):
-    """STARLING_TEST_FORMER is the program of release 0.4.0."""
-
-    def test_its_server_gets_no_part_and_can_lead_next(self):
-        with Pool() as pool:
-            new = [pool.server(), pool.server()]
-            # Leadership goes to a much faster server, which the old one must not be.
-            old = pool.server(program=os.environ["STARLING_TEST_FORMER"])
-            pool.limit(old, 0.3)
-            job = f"name = 'mixed'\nsteps = 10000\n{EMBEDDED}\ntrainer.lora.rank = 8\n"
-            pool.submit(job + "transcripts = { train = 'rows.jsonl', batch_size = 128 }", chats(6))
-            until(lambda: len(model_of(old).get("voters", [])) == 3)
-
-            def shared_step():
-                # The log has no shares while an old server votes, but the leader's status has.
-                shares = (model_of(pool.leader()).get("ledger") or {}).get("last_step", {}).get("servers", {})
-                return all(shares.get(server.id, {}).get("trained_tokens") for server in new) and shares
-
-            share = until(shared_step, 600)[old.id]
-            self.assertEqual((share["trained_tokens"], share["no_part"]), (0, "older_release"))
-            self.assertFalse(pool.submit(job + TASKS, tasks(1)).get("notes"), "the default staleness stays")
-            pool.limit(old, 1)
-            for server in new:
-                server.command("node", "pause")
-            until(lambda: steps_of(old)[-1]["holders"][0] == old.id, 600)
-
-
 if __name__ == "__main__":
     unittest.main()

@@ -74,7 +74,7 @@ class ExactnessInPyTorch(Exactness):
 
 @acceptance
 class PreviousRelease(Case):
-    """STARLING_TEST_PREVIOUS is the program of release 0.5.0."""
+    """STARLING_TEST_PREVIOUS is the program of the previous release."""
 
     def test_its_three_steps_and_three_resumed_ones_equal_its_six(self):
         data, program = self.out / "server", os.environ["STARLING_TEST_PREVIOUS"]

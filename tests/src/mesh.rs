@@ -167,16 +167,6 @@ impl TestMesh {
         self.nodes[i].start().await
     }
 
-    /// Stops node `i` and starts it again as one of the next release, or as one of this.
-    ///
-    /// # Errors
-    /// When it had to be killed, or is not up in time.
-    pub async fn change_release(&mut self, i: usize, next: bool) -> anyhow::Result<()> {
-        self.stop(i).await?;
-        self.nodes[i].play_next_release(next);
-        self.start(i).await
-    }
-
     /// SIGKILL to node `i`; returns when it is gone.
     ///
     /// # Errors

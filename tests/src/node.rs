@@ -179,8 +179,6 @@ pub struct TestNode {
     pub(crate) environment: Vec<(String, String)>,
     /// The words that start it, if it is not the program under test.
     pub(crate) program: Vec<PathBuf>,
-    /// Whether its next start plays the next release, see `starling_protocol::next_release`.
-    plays_next: bool,
     child: Option<Child>,
     http: String,
     id: String,
@@ -209,16 +207,11 @@ impl TestNode {
             arguments,
             environment: Vec::new(),
             program: Vec::new(),
-            plays_next: false,
             child: None,
             http: String::new(),
             id: String::new(),
             client: reqwest::Client::builder().no_proxy().timeout(Duration::from_secs(30)).build()?,
         })
-    }
-
-    pub(crate) fn play_next_release(&mut self, plays: bool) {
-        self.plays_next = plays;
     }
 
     /// Its name in the test.
@@ -297,9 +290,6 @@ impl TestNode {
         // A test's nodes must not dial through the machine's proxy.
         command.env("no_proxy", "*");
         command.envs(self.environment.iter().cloned());
-        if self.plays_next {
-            command.env("STARLING_TEST_RELEASE", "next");
-        }
         if !self.arguments.iter().any(|argument| argument.starts_with("vulkan")) {
             command.env_remove(SOFTWARE_GPU);
         }

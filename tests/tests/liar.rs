@@ -239,7 +239,7 @@ impl Liar {
         // It signs its own invitation.
         let invite = Invite::new(&self.key, 10, Timestamp(u64::MAX));
         vec![
-            ControlEntry::JobEnded { job, end: JobEnd::Stopped },
+            ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None },
             ControlEntry::JobSubmitted { job: own.id(at.0), spec: Box::new(own), at },
             ControlEntry::AgentOrdered(Box::new(SignedOrder::seal(order, &self.key))),
             ControlEntry::ModelMoved { servers: BTreeSet::from([me]) },
@@ -283,11 +283,9 @@ impl Liar {
             episode: EpisodeId::default(),
             call: 0,
             lease: None,
-            wants_progress: false,
             oldest_version: Default::default(),
             can_move: false,
             priority: 0,
-            tie_break: 0,
             is_buffered: false,
             images: Vec::new(),
         };
@@ -344,8 +342,14 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
             other => bail!("{said}: {other:?}"),
         }
     }
-    let claim =
-        JobAsk::Claim { want: 64, ahead: 64, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
+    let claim = JobAsk::Claim {
+        want: 64,
+        ahead: 64,
+        block: Vec::new(),
+        running: Vec::new(),
+        deployed: false,
+        time_limit_s: None,
+    };
     match liar.ask(&servers, Ask::Job(claim)).await? {
         Some(LeaderReply::Assigned { assignments, wait: Some(WaitReason::NoStrangers), .. })
             if assignments.is_empty() => {}

@@ -40,7 +40,6 @@ mod platforms;
 mod publish;
 mod real_model;
 mod released;
-mod releases;
 mod scaling;
 mod setup;
 mod shared_steps;

@@ -1,9 +1,6 @@
 //! What users wrote against a release, unchanged, on today's program: `tests/released`.
 
 use anyhow::{Context, ensure};
-use axum::extract::State;
-use axum::routing::post;
-use axum::{Json, Router};
 use serde_json::{Value, json};
 use starling_bootstrap::identity::Ed25519Verifier;
 use starling_core::consensus::stored_states;
@@ -14,20 +11,16 @@ use starling_storage::acknowledged::all_acknowledged;
 use starling_storage::schema::{FORMAT_KEY, FORMAT_VERSION};
 use starling_storage::{Family, RocksOptions, RocksStore, SharedStore, Store, blobs, steps};
 use starling_tests::released::{put_rows, release};
-use starling_tests::{Job, Role, TestMesh, patience, repository, starling, starling_binary, until};
+use starling_tests::{Job, Role, TestMesh, patience, repository, until};
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
 
 /// The releases after the first, with their store formats.
 const LATER: [(&str, u32); 2] = [("951351b", 7), ("3b7d51c", 8)];
 const LIMIT: Duration = Duration::from_secs(60);
-/// What says something of a route's fields, and may be said better. Fields of these names are not meant.
-const WORDS: [&str; 8] =
-    ["additionalProperties", "description", "examples", "info", "pattern", "required", "summary", "tags"];
 
 /// The files, in `folder`, which job files may find more in.
 fn copy_to(folder: &Path) -> anyhow::Result<PathBuf> {
@@ -35,164 +28,6 @@ fn copy_to(folder: &Path) -> anyhow::Result<PathBuf> {
     let copied = Command::new("cp").arg("-r").args([&release(), &files]).status()?;
     ensure!(copied.success(), "cp: {copied}");
     Ok(files)
-}
-
-fn read_json(path: &Path) -> anyhow::Result<Value> {
-    let text = fs::read_to_string(path).with_context(|| path.display().to_string())?;
-    serde_json::from_str(&text).with_context(|| path.display().to_string())
-}
-
-/// Where `now` lacks something of `then`, or says otherwise. It may say more.
-fn lacks(then: &Value, now: &Value, place: &str) -> Vec<String> {
-    match (then, now) {
-        (Value::Object(then), Value::Object(now)) => {
-            let of_fields = place.ends_with("/properties");
-            let kept = then.iter().filter(|(key, _)| of_fields || !WORDS.contains(&key.as_str()));
-            kept.flat_map(|(key, then)| lacks(then, now.get(key).unwrap_or(&Value::Null), &format!("{place}/{key}")))
-                .collect()
-        }
-        // Names: of methods, of values.
-        (Value::Array(then), Value::Array(now)) if then.iter().all(Value::is_string) => {
-            let gone = then.iter().filter(|name| !now.contains(name));
-            gone.map(|name| format!("{place}: {name} is gone")).collect()
-        }
-        (Value::Array(then), Value::Array(now)) if then.len() <= now.len() => {
-            let pairs = then.iter().zip(now).enumerate();
-            pairs.flat_map(|(i, (then, now))| lacks(then, now, &format!("{place}/{i}"))).collect()
-        }
-        _ if then == now => Vec::new(),
-        _ => vec![format!("{place}: {then} has become {now}")],
-    }
-}
-
-#[test]
-fn every_command_and_flag_is_taken() -> anyhow::Result<()> {
-    let binary = starling_binary()?;
-    let folder = binary.parent().context("a program lies in a folder")?.display();
-    let path = format!("{folder}:{}", std::env::var("PATH")?);
-    // What stands before `--help` is read first, and nothing is done.
-    let refusal = |line: &str| -> anyhow::Result<Option<String>> {
-        let mut shell = Command::new("sh");
-        let message = shell.args(["-c", &format!("{line} --help")]).env("PATH", &path).stdin(Stdio::null()).output()?;
-        Ok((!message.status.success())
-            .then(|| format!("`{line}`: {}", String::from_utf8_lossy(&message.stderr).trim())))
-    };
-    ensure!(refusal("starling node run --no-such-flag")?.is_some(), "an unknown flag is refused");
-    let commands = fs::read_to_string(release().join("commands.txt"))?;
-    let refused: Vec<_> = commands.lines().filter_map(|line| refusal(line).transpose()).collect::<Result<_, _>>()?;
-    ensure!(refused.is_empty(), "{}", refused.join("\n"));
-    Ok(())
-}
-
-/// A part of `document` in one spelling, whether it was written by hand or generated: references to generated schemas are
-/// resolved, alternatives are merged, and `type` and `const` are lists.
-fn flattened(part: &Value, document: &Value) -> Value {
-    let Value::Object(fields) = part else {
-        return part.as_array().map_or(part.clone(), |all| all.iter().map(|item| flattened(item, document)).collect());
-    };
-    let mut flat = json!({});
-    for (key, value) in fields {
-        let one = match (key.as_str(), value) {
-            ("$ref", Value::String(path)) if path.contains("/control.") => {
-                flattened(document.pointer(&path[1..]).unwrap_or(&Value::Null), document)
-            }
-            ("anyOf" | "oneOf", Value::Array(alternatives)) => {
-                let mut merged = json!({});
-                alternatives.iter().for_each(|alternative| merge(&mut merged, flattened(alternative, document)));
-                merged
-            }
-            ("type", Value::String(_)) => json!({ "type": [value] }),
-            ("const", _) => json!({ "enum": [value] }),
-            _ => json!({ key: flattened(value, document) }),
-        };
-        merge(&mut flat, one);
-    }
-    flat
-}
-
-fn merge(into: &mut Value, more: Value) {
-    match (into, more) {
-        (Value::Object(into), Value::Object(more)) => {
-            more.into_iter().for_each(|(key, value)| merge(into.entry(key).or_insert(Value::Null), value));
-        }
-        (Value::Array(into), Value::Array(more)) => into.extend(more),
-        (into, more) => *into = more,
-    }
-}
-
-#[test]
-fn every_route_and_field_is_there() -> anyhow::Result<()> {
-    let now = read_json(&repository().join("docs/openapi.json"))?;
-    for commit in ["794d224", "951351b", "3b7d51c", "87e6bf3", "9d5812c"] {
-        let then = read_json(&release().with_file_name(commit).join("openapi.json"))?;
-        let mut gone = lacks(&flattened(&then, &then), &flattened(&now, &now), commit);
-        // The documents allowed a string as an export's version, which no release ever sent.
-        gone.retain(|what| !(what.contains("/checkpoints/") && what.ends_with("/version/type: \"string\" is gone")));
-        ensure!(gone.is_empty(), "{}", gone.join("\n"));
-    }
-    Ok(())
-}
-
-/// Takes what `starling job submit` posts to its node.
-struct Post {
-    data: tempfile::TempDir,
-    posted: mpsc::Receiver<Value>,
-}
-
-async fn take(State(keep): State<mpsc::Sender<Value>>, Json(submission): Json<Value>) -> Json<Value> {
-    let _closed = keep.send(submission).await;
-    Json(json!({ "job": "0".repeat(32), "model": "any", "created": false }))
-}
-
-impl Post {
-    async fn open() -> anyhow::Result<Self> {
-        let (keep, posted) = mpsc::channel(1);
-        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await?;
-        let data = tempfile::tempdir()?;
-        let node = json!({
-            "pid": std::process::id(), "node": "1".repeat(64), "http": format!("http://{}", listener.local_addr()?),
-            "addresses": [],
-        });
-        fs::write(data.path().join("node.json"), node.to_string())?;
-        fs::write(data.path().join("admin.token"), "any")?;
-        let app = Router::new().route("/starling/v1/jobs", post(take)).with_state(keep);
-        tokio::spawn(async move { axum::serve(listener, app).await });
-        Ok(Self { data, posted })
-    }
-
-    async fn spec_of(&mut self, job: &Path) -> anyhow::Result<Value> {
-        let output = starling(&[Path::new("--data"), self.data.path(), "job".as_ref(), "submit".as_ref(), job]).await?;
-        ensure!(output.code == Some(0), "{}: {}", job.display(), output.stderr);
-        Ok(self.posted.try_recv()?["spec"].take())
-    }
-}
-
-#[tokio::test]
-async fn job_files_mean_what_they_meant() -> anyhow::Result<()> {
-    let folder = tempfile::tempdir()?;
-    let jobs = copy_to(folder.path())?.join("jobs");
-    // Weights are not looked at before the node reads them.
-    fs::create_dir(jobs.join("model"))?;
-    fs::write(jobs.join("model/config.json"), "{}")?;
-    let meaning = read_json(&jobs.join("meaning.json"))?;
-    let mut post = Post::open().await?;
-    let mut changed = Vec::new();
-    for (file, then) in meaning["files"].as_object().context("job files")? {
-        // Adapters have another default algorithm since 0.6.0, and the changelog names this key to keep the former one.
-        let text = fs::read_to_string(jobs.join(file))?;
-        if text.contains("[trainer.lora]") && !text.contains("algorithm") {
-            fs::write(jobs.join(file), format!("algorithm = 'grpo'\n{text}"))?;
-        }
-        changed.extend(lacks(then, &post.spec_of(&jobs.join(file)).await?, file));
-    }
-    let small = fs::read_to_string(jobs.join("small.toml"))?;
-    let job = jobs.join("job.toml");
-    for (algorithm, then) in meaning["algorithms"].as_object().context("algorithms")? {
-        fs::write(&job, format!("algorithm = {algorithm}\n{small}"))?;
-        changed.extend(lacks(then, &post.spec_of(&job).await?["trainer"]["algorithm"], algorithm));
-    }
-    ensure!(changed.is_empty(), "{}", changed.join("\n"));
-    Ok(())
 }
 
 /// One mesh for all that trains: agents with both helper files, adapters, AgentJet's client.
@@ -335,27 +170,6 @@ fn before_entry(index: u64) -> impl Fn(&str, &[u8]) -> bool {
 }
 
 #[test]
-fn the_flags_of_later_releases_are_taken() -> anyhow::Result<()> {
-    let binary = starling_binary()?;
-    let mut tried = std::collections::BTreeSet::new();
-    for commit in ["951351b", "3b7d51c", "87e6bf3", "9d5812c"] {
-        let commands = read_json(&release().with_file_name(commit).join("commands.json"))?;
-        for (command, flags) in commands.as_object().context("commands")? {
-            for (flag, takes_value) in flags.as_object().context("flags")? {
-                let flag = if takes_value == true { format!("{flag}=x") } else { flag.clone() };
-                if !tried.insert((command.clone(), flag.clone())) {
-                    continue;
-                }
-                let output = Command::new(&binary).args(command.split_whitespace()).args([&flag, "--help"]).output()?;
-                let error = String::from_utf8_lossy(&output.stderr);
-                ensure!(output.status.success() || error.contains("invalid value 'x'"), "{command} {flag}: {error}");
-            }
-        }
-    }
-    Ok(())
-}
-
-#[test]
 fn the_stores_of_later_releases_are_whole() -> anyhow::Result<()> {
     for (commit, format) in LATER {
         let folder = tempfile::tempdir()?;
@@ -372,6 +186,21 @@ fn the_stores_of_later_releases_are_whole() -> anyhow::Result<()> {
         ensure!(jobs == [("whole", 2), ("kept", 2)], "{commit}: {jobs:?}");
         let counts = (rollouts.len(), all_acknowledged(&*store)?.len(), steps::steps(&*store, &model)?.len());
         ensure!(counts == (96, 96, 4), "{commit}: {counts:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn the_rollouts_of_the_latest_releases_verify() -> anyhow::Result<()> {
+    for commit in ["9d5812c", "d5a495b"] {
+        let folder = tempfile::tempdir()?;
+        put_rows(&release().with_file_name(commit), folder.path(), |_, _| true)?;
+        let store = RocksStore::open(folder.path(), &RocksOptions::default())?;
+        let rollouts = store.scan(Family::Rollouts, &[], None, usize::MAX)?;
+        ensure!(rollouts.len() == 16, "{commit}: {}", rollouts.len());
+        for (_, envelope) in &rollouts {
+            verify_rollout(RolloutId::of(envelope), envelope, &Ed25519Verifier)?;
+        }
     }
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! The store of a former release, rewritten in today's form while its process is killed again and again.
 
 use anyhow::ensure;
+use starling_bootstrap::identity::Ed25519Verifier;
 use starling_core::consensus::{stored_states, upgrade};
 use starling_storage::acknowledged::all_acknowledged;
 use starling_storage::{RocksOptions, RocksStore, SharedStore, fsck, steps};
@@ -10,13 +11,13 @@ use std::path::Path;
 use std::process::Command;
 use std::sync::Arc;
 
-fn open(folder: &Path) -> anyhow::Result<RocksStore> {
-    Ok(RocksStore::open(folder, &RocksOptions::default())?)
+fn open(folder: &Path) -> anyhow::Result<SharedStore> {
+    Ok(Arc::new(RocksStore::open(folder, &RocksOptions::default())?))
 }
 
 /// What the store's values mean, whatever their form.
 fn contents(folder: &Path) -> anyhow::Result<(Vec<String>, Vec<u64>, usize)> {
-    let store: SharedStore = Arc::new(open(folder)?);
+    let store = open(folder)?;
     let states = stored_states(&store)?.into_iter().map(|(model, state)| format!("{model}: {state:?}")).collect();
     let versions = steps::all_steps(&*store)?.iter().map(|(_, row)| row.step.version.0).collect();
     ensure!(!fsck(&*store, &[])?.is_broken(), "the store is intact");
@@ -28,7 +29,7 @@ fn contents(folder: &Path) -> anyhow::Result<(Vec<String>, Vec<u64>, usize)> {
 #[ignore = "it kills its process"]
 fn an_upgrade_that_is_killed_after_its_first_write() -> anyhow::Result<()> {
     let folder = std::env::var("UPGRADED")?;
-    upgrade(&open(Path::new(&folder))?, 1, |_, _| {
+    upgrade(&open(Path::new(&folder))?, &Ed25519Verifier, 1, |_, _| {
         // SAFETY: no memory is involved.
         unsafe { libc::raise(libc::SIGKILL) };
     })?;
@@ -55,6 +56,6 @@ fn an_upgrade_that_is_killed_after_each_of_its_writes_loses_nothing_and_goes_on(
         killed += 1;
     }
     ensure!(killed >= 20, "only {killed} kills");
-    ensure!(upgrade(&open(folder.path())?, 64, |_, _| {})? == 0, "nothing is left");
+    ensure!(upgrade(&open(folder.path())?, &Ed25519Verifier, 64, |_, _| {})? == 0, "nothing is left");
     Ok(())
 }

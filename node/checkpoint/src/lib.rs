@@ -23,5 +23,5 @@ pub use config::{Architecture, Llama3Scaling, LlamaConfig, UnknownArchitecture};
 pub use convert::{Conversion, Precision, declared_dtype};
 pub use error::CheckpointError;
 pub use gguf::stored_name as gguf_tensor_name;
-pub use import::{Import, ImportLayout, QuantizationError};
+pub use import::{Import, QuantizationError};
 pub use shape::ModelShape;

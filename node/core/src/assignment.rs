@@ -9,7 +9,7 @@ use crate::consensus::clearly_better;
 use crate::services::Services;
 use starling_protocol::record::{Intake, NodeRecord, Role};
 use starling_protocol::status::Blocker;
-use starling_protocol::wire::{MEETING_REVISION, ModelAnnouncement};
+use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::{Hash, ModelName, NodeId};
 use std::collections::BTreeSet;
 
@@ -69,7 +69,6 @@ impl Services {
         }
         let is_able = |record: &NodeRecord| {
             record.has(Role::Server)
-                && record.revision >= MEETING_REVISION
                 && record.paused.is_none()
                 && record.intake != Intake::Draining
                 && !record.unserved.iter().any(|unserved| unserved.model == model && !unserved.restarts)

@@ -8,7 +8,7 @@ use starling_protocol::control::ModelFiles;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
 use starling_protocol::resume::ModelSeed;
-use starling_protocol::wire::{MEETING_REVISION, ModelsCall};
+use starling_protocol::wire::ModelsCall;
 use starling_protocol::{ModelName, NodeId};
 use starling_transport::CallError;
 use std::collections::BTreeMap;
@@ -86,24 +86,9 @@ impl NodeCore {
         }
         let sources = copy_of.map(|model| self.models().sources_of(model)).unwrap_or_default();
         let mut servers = self.membership().live_servers();
-        servers.retain(|server| self.invited().has(*server) && !self.runs_older_release(*server));
+        servers.retain(|server| self.invited().has(*server));
         let cost = |server: &NodeId| (!self.transport().is_connected(*server), !sources.contains(server));
         servers.into_iter().min_by_key(cost).ok_or(CreateModelError::NoServer)
-    }
-
-    /// The invited servers and witnesses, and the voters of `model`, that run a release before 0.6.0.
-    #[must_use]
-    pub fn older_members(&self, model: &ModelName) -> Vec<NodeId> {
-        let mut members = self.models().group_of(model);
-        members.extend(self.invited().holders());
-        members.retain(|member| self.runs_older_release(*member));
-        members.sort_unstable();
-        members.dedup();
-        members
-    }
-
-    fn runs_older_release(&self, node: NodeId) -> bool {
-        self.membership().of_record(node, |record| record.revision < MEETING_REVISION) == Some(true)
     }
 
     /// Serves [`ModelsCall::Create`], to its end even if the caller goes away.

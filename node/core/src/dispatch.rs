@@ -5,7 +5,7 @@ use crate::access::permissions::{Action, Denied, Request};
 use crate::blobs::{Traders, is_traded_apart};
 use async_trait::async_trait;
 use bytes::Bytes;
-use starling_protocol::codec::{DecodeError, decode, encode};
+use starling_protocol::codec::{decode, encode};
 use starling_protocol::job::REPLICATION_MAX;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::planted::{self, Bug};
@@ -113,8 +113,6 @@ impl Inbound for Dispatch {
             }
             (Topic::Models, Ok(Gossip::QuietModels(digest))) => core.models().on_digest(from, digest),
             (_, Ok(_)) => Verdict::Reject, // a valid message on the wrong topic
-            // Newer nodes behind this one may know it.
-            (_, Err(DecodeError::Newer { .. })) => Verdict::Accept,
             (_, Err(e)) => {
                 tracing::warn!(topic = %topic.name(), error = %e, "gossip refused");
                 Verdict::Reject

@@ -5,8 +5,8 @@ use crate::questions::QuestionError;
 use crate::runtime::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
 use starling_protocol::rollout::read_rollout;
+use starling_protocol::wire::ModelsCall;
 use starling_protocol::wire::episodes::{EpisodeSummary, EpisodesCall, EpisodesReply};
-use starling_protocol::wire::{MEETING_REVISION, ModelsCall};
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId};
 use starling_storage::{Store, StoreError, rollouts, steps};
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,15 +18,13 @@ const BATCHES_MAX: usize = 64;
 const SUMMARIES_MAX: usize = 512;
 /// A holder reads no further rollout for one answer after this many bytes, so that long episodes do not make it late.
 const READ_LEN_BYTES: usize = 8 << 20;
-/// Whole rollouts that are fetched at once from an older holder: 32 × at most 4 MiB.
-const FETCHED_MAX: usize = 32;
 
 impl NodeCore {
     /// The rollouts of up to `count` steps of a job, from step `newest` backwards. The list is empty if the members that
     /// answer have no record of that step, and `None` if no member of the model's group answers.
     pub async fn batches(&self, model: &ModelName, job: JobId, newest: u64, count: u32) -> Option<Vec<Vec<RolloutId>>> {
         let mut members = self.models().group_of(model);
-        members.retain(|member| *member != self.node() && self.lists_episodes(*member));
+        members.retain(|member| *member != self.node());
         members.sort_by_key(|member| !self.transport().is_connected(*member));
         let own = self.groups().state(model).map(|_| self.node());
         let mut batches = None;
@@ -50,9 +48,8 @@ impl NodeCore {
     ) -> BTreeMap<RolloutId, EpisodeSummary> {
         let mut missing: BTreeSet<RolloutId> = ids.iter().copied().collect();
         let mut found = BTreeMap::new();
-        let others = holders.iter().copied().filter(|holder| *holder != self.node());
-        let (newer, older): (Vec<_>, Vec<_>) = others.partition(|holder| self.lists_episodes(*holder));
-        for asked in [vec![self.node()], newer, older] {
+        let others = holders.iter().copied().filter(|holder| *holder != self.node()).collect();
+        for asked in [vec![self.node()], others] {
             let wanted = &missing.iter().copied().collect::<Vec<_>>();
             let ask = |holder| async move { (holder, self.summaries_at(holder, model, wanted).await) };
             let mut answers: FuturesUnordered<_> = asked.into_iter().map(ask).collect();
@@ -76,9 +73,6 @@ impl NodeCore {
         model: &ModelName,
         mut ids: &[RolloutId],
     ) -> Option<Vec<EpisodeSummary>> {
-        if !self.lists_episodes(holder) {
-            return self.fetch_and_summarize(holder, ids).await;
-        }
         let mut summaries = Vec::new();
         while !ids.is_empty() {
             let call = EpisodesCall::Summaries(ids.iter().take(SUMMARIES_MAX).copied().collect());
@@ -87,21 +81,6 @@ impl NodeCore {
             summaries.extend(reply.summaries);
         }
         Some(summaries)
-    }
-
-    async fn fetch_and_summarize(&self, holder: NodeId, ids: &[RolloutId]) -> Option<Vec<EpisodeSummary>> {
-        let mut summaries = Vec::new();
-        let mut answering = vec![holder];
-        for chunk in ids.chunks(FETCHED_MAX) {
-            let fetched = self.rollouts().search(chunk, &mut answering).await;
-            summaries.extend(fetched.into_iter().map(|it| EpisodeSummary::new(it.id, it.rollout)));
-        }
-        (!answering.is_empty()).then_some(summaries)
-    }
-
-    /// Whether the release of `node` knows [`EpisodesCall`].
-    fn lists_episodes(&self, node: NodeId) -> bool {
-        self.membership().of_record(node, |record| record.revision) >= Some(MEETING_REVISION)
     }
 
     async fn ask_about_episodes(&self, node: NodeId, model: &ModelName, call: EpisodesCall) -> Option<EpisodesReply> {

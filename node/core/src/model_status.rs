@@ -80,7 +80,6 @@ impl NodeCore {
             ledger: leader.as_ref().and_then(|l| l.ledger_status()),
             jobs: job_statuses(&state),
             servers: state.servers.clone(),
-            layout: state.layout,
             pins: state.pins.clone(),
             checkpoints: state.kept_versions(),
             set_aside: state.set_aside.clone(),

@@ -22,8 +22,7 @@ use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::wire::{
-    Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, POOL_REVISION,
-    Service,
+    Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, Service,
 };
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, Term};
 use starling_transport::{SharedTransport, Verdict};
@@ -204,7 +203,7 @@ impl Models {
                 if a.leader.is_none_or(|(leader, _)| leader != from) {
                     a.blocker = old.announced.blocker;
                 }
-                // Other members have no list, and older releases pass neither field on.
+                // Other members have no list.
                 a.checks_strangers |= old.announced.checks_strangers && a.running_job == old.announced.running_job;
                 a.volunteers = a.volunteers.or_else(|| old.announced.volunteers.take());
                 old.is_drop_confirmed |= is_drop_confirmed;
@@ -374,13 +373,11 @@ impl Models {
     }
 
     /// The leader of `model`, and the other servers that may read its weights, whether or not they have them yet. `None`
-    /// if there is no live leader whose release offers chunks.
+    /// if there is no live leader.
     pub(crate) fn swarm_of(&self, model: &ModelName) -> Option<Swarm> {
         let announced = self.get(model)?;
         let (leader, _) = announced.leader?;
-        let mut all = self
-            .membership
-            .of_holders(|r| (r.revision >= POOL_REVISION && r.roles.contains(&Role::Server)).then_some(r.node));
+        let mut all = self.membership.of_holders(|r| r.roles.contains(&Role::Server).then_some(r.node));
         all.retain(|node| {
             *node != self.transport.local()
                 && Permission::Serve.is_granted(self.authorization.level_for(model, *node), announced.strangers())

@@ -18,14 +18,14 @@ use parking_lot::Mutex;
 use starling_compute::Compute;
 use starling_protocol::codec::encode;
 use starling_protocol::control::ControlEntry;
-use starling_protocol::manifest::{Layout, Manifest};
+use starling_protocol::manifest::Manifest;
 use starling_protocol::node_status::DrainReport;
 use starling_protocol::permission::Unauthorized;
 use starling_protocol::record::{DeviceRecord, Fitness, Intake, NodeRecord, Role};
 use starling_protocol::resume::ModelSeed;
 use starling_protocol::roster::{Credential, Level, Roster, Strangers};
 use starling_protocol::signed::{Signer, Verifier};
-use starling_protocol::wire::{self, Ask, Gossip, LeaderReply, ModelAnnouncement, Topic};
+use starling_protocol::wire::{Ask, Gossip, LeaderReply, ModelAnnouncement, Topic};
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use starling_storage::SharedStore;
 use starling_transport::SharedTransport;
@@ -54,7 +54,7 @@ const VOTERS_MAX: usize = 5;
 #[derive(Debug, thiserror::Error)]
 pub enum CreateModelError {
     /// A node that is not a server needs one to create the model for it.
-    #[error("this node is not a server, and no invited server of release 0.6.0 or newer is online to create the model")]
+    #[error("this node is not a server, and no invited server is online to create the model")]
     NoServer,
     /// The server that was asked has refused or failed.
     #[error("the server {} did not create the model: {why}", .server.short())]
@@ -432,10 +432,10 @@ impl NodeCore {
         let ModelSeed { ref model, weights, files, fork, .. } = seed;
         let live = self.services.membership.live();
         let roster = self.services.authorization.found(model, creator, (self.services.clock)(), &live);
-        let (layout, founded) = (weights.layout(), roster.clone());
+        let founded = roster.clone();
         let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files, roster, fork };
         for tries_left in (0..VOTERS_MAX).rev() {
-            match Box::pin(self.services.groups.create(model, &self.voters(&founded, layout), entry.clone())).await {
+            match Box::pin(self.services.groups.create(model, &self.voters(&founded), entry.clone())).await {
                 Ok(()) => break,
                 // It was dead already, and still counted as alive.
                 Err(CreateError::Voter { node, .. }) if tries_left > 0 && !self.services.membership.is_live(node) => {}
@@ -446,24 +446,11 @@ impl NodeCore {
         Ok(())
     }
 
-    /// Live invited servers and witnesses whose release cannot hold weights that are files.
-    #[must_use]
-    pub fn outdated_holders(&self) -> Vec<NodeId> {
-        let invited = &self.services.invited;
-        invited.holders().into_iter().filter(|node| !invited.knows(*node, Layout::Files)).collect()
-    }
-
-    /// The layout for a model that is created now: that of former releases while their nodes are there to train it.
-    #[must_use]
-    pub fn layout_for_new_model(&self) -> Layout {
-        if self.outdated_holders().is_empty() { Layout::Files } else { Layout::SingleFile }
-    }
-
     /// The voters of a new group, who all have a say: servers first, this one among them, then witnesses up to an odd
     /// number.
-    fn voters(&self, roster: &Roster, layout: Layout) -> Vec<NodeId> {
+    fn voters(&self, roster: &Roster) -> Vec<NodeId> {
         let mut live = self.services.membership.live();
-        live.retain(|n| roster.has(*n) && self.services.invited.knows(*n, layout));
+        live.retain(|n| roster.has(*n));
         let has = |n: &NodeId, role| self.services.membership.of_record(*n, |r| r.has(role)) == Some(true);
         let mut voters = vec![self.node()];
         voters.extend(live.iter().copied().filter(|n| *n != self.node() && has(n, Role::Server)));
@@ -487,7 +474,7 @@ impl NodeCore {
     ) -> Result<Vec<NodeId>, NoSecondHolder> {
         let mut first_failure = None;
         loop {
-            let order = match self.services.second_holders(model, key, &manifests) {
+            let order = match self.services.second_holders(model, key) {
                 Ok(order) if order.is_empty() => return Ok(vec![self.node()]),
                 Err(_) if first_failure.get_or_insert_with(Instant::now).elapsed() < DEATH_KNOWN_WITHIN => {
                     self.services.groups.note_work(model);
@@ -633,7 +620,6 @@ impl NodeCore {
             record.public_addresses = self.services.transport.public_addresses();
             record.store = self.services.groups.store_id();
             record.credential = self.shown_invitation();
-            record.revision = wire::revision();
             record.sequence = record.sequence.max((self.services.clock)().0) + 1;
             record.shorten();
             record.clone()

@@ -192,14 +192,13 @@ impl NodeCore {
         Ok(answer.unreached.into_iter().map(|u| Unreached { at: here(u.at), since: here(u.since), ..u }).collect())
     }
 
-    /// Milliseconds by which this node's clock is ahead of `peer`'s; `None` if that does not tell its time.
+    /// Milliseconds by which this node's clock is ahead of `peer`'s; `None` if that does not answer.
     pub async fn ahead_of(&self, peer: NodeId) -> Option<i64> {
         let before = (self.clock())();
         let there = self.question(peer, &ModelsCall::List).await.ok()?.now;
         let after = (self.clock())();
         let here = before + after.since(before) / 2;
-        // Older releases have no clock in their answers.
-        (there != Timestamp::default()).then(|| here.0.wrapping_sub(there.0).cast_signed())
+        Some(here.0.wrapping_sub(there.0).cast_signed())
     }
 
     pub(crate) async fn question(&self, peer: NodeId, question: &ModelsCall) -> Result<ModelsReply, QuestionError> {

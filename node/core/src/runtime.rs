@@ -15,7 +15,6 @@ use std::time::Duration;
 use openraft::{AsyncRuntime, OptionalSend};
 use rand::{Rng, SeedableRng};
 use rand_chacha::ChaCha8Rng;
-use starling_protocol::next_release;
 use tokio::task::{AbortHandle, JoinHandle};
 
 use crate::watch::FifoWatch;
@@ -40,7 +39,6 @@ struct ScopeInner {
     crashed: AtomicBool,
     /// Additional time of every [`blocking`], microseconds.
     blocking_delay_us: AtomicU64,
-    plays_next_release: AtomicBool,
     /// While the node is suspended, the tasks that would have run.
     suspended: Mutex<Option<Vec<Waker>>>,
 }
@@ -55,7 +53,6 @@ impl NodeScope {
             tasks: Mutex::new(Vec::new()),
             crashed: AtomicBool::new(false),
             blocking_delay_us: AtomicU64::new(0),
-            plays_next_release: AtomicBool::new(false),
             suspended: Mutex::new(None),
         }))
     }
@@ -113,13 +110,6 @@ impl NodeScope {
     /// Makes every [`blocking`] take this much longer from now on, as a slow disk does.
     pub fn delay_blocking(&self, by: Duration) {
         self.0.blocking_delay_us.store(u64::try_from(by.as_micros()).unwrap_or(u64::MAX), Ordering::Relaxed);
-    }
-    /// Has the node play the next release, see [`next_release`].
-    pub fn play_next_release(&self) {
-        self.0.plays_next_release.store(true, Ordering::Relaxed);
-        next_release::play_if(|| {
-            SCOPE.try_with(|scope| scope.0.plays_next_release.load(Ordering::Relaxed)).unwrap_or(false)
-        });
     }
     /// Draws from the node's generator.
     #[must_use]

@@ -9,7 +9,6 @@ use crate::membership::Membership;
 use crate::models::Models;
 use crate::rollouts::Rollouts;
 use crate::watch;
-use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Pause;
 use starling_protocol::{Hash, ModelName, NodeId, placement};
 use starling_storage::SharedStore;
@@ -48,18 +47,11 @@ impl Services {
     /// # Errors
     /// If there is none while the model's quorum is missing. It may be back a moment later, and would then commit an
     /// entry whose data is on this node alone.
-    pub(crate) fn second_holders(
-        &self,
-        model: &ModelName,
-        key: Hash,
-        manifests: &[Manifest],
-    ) -> Result<Vec<NodeId>, ProposeError> {
+    pub(crate) fn second_holders(&self, model: &ModelName, key: Hash) -> Result<Vec<NodeId>, ProposeError> {
         // Holders and voters are counted in one view of the membership.
         let others = self.membership.of_holders(|r| (r.node != self.node()).then(|| (r.node, r.takes_rollouts())));
-        let can_hold = |node: NodeId| {
-            self.invited.has_for(model, node) && manifests.iter().all(|m| self.invited.knows(node, m.layout()))
-        };
-        let takers = others.iter().filter(|(node, takes)| *takes && can_hold(*node)).map(|(node, _)| *node);
+        let takers =
+            others.iter().filter(|(node, takes)| *takes && self.invited.has_for(model, *node)).map(|(node, _)| *node);
         let (order, voters) = (placement::holders(key, takers, usize::MAX), self.groups.voters(model));
         let is_live = |voter: &&NodeId| **voter == self.node() || others.iter().any(|(node, _)| node == *voter);
         if order.is_empty() && !voters.is_empty() && 2 * voters.iter().filter(is_live).count() <= voters.len() {

@@ -28,9 +28,6 @@ pub enum TransferError {
     /// The peer lacks an image, or does not give it to this node.
     #[error("no node that was asked has it")]
     NoImage,
-    /// The peer would store a rollout without its images.
-    #[error("it runs a release that stores no images: update it")]
-    StoresNoImages,
     /// The peer stopped replying and fetching while the transfer was under way.
     #[error("it gives no sign of life")]
     Silent,

@@ -142,7 +142,7 @@ fn what_a_job_leaves_over_goes_after_its_time_once_the_job_has_ended() {
     r.collect(&mut collector, &r.known(much_later));
     assert_eq!(r.held(&[left.id]), [true], "the job runs, and may use it");
 
-    let end = ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped };
+    let end = ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None };
     assert_eq!(r.state.apply(Term(1), &end), Applied::Yes);
     let due = Timestamp(2) + 3 * HOUR;
     assert_eq!(r.collect(&mut collector, &r.known(due - Duration::from_millis(1))).rollouts, 0);
@@ -217,7 +217,10 @@ fn an_episode_that_claims_to_end_in_a_thousand_years_goes_with_its_job() {
     rollout.ended = Timestamp(u64::MAX);
     let left = rollout.seal(&TestKey(id(1))).unwrap();
     put_rollouts(&*r.store, &[(left.id, &left.bytes, JOB)], Durability::Synced).unwrap();
-    assert_eq!(r.state.apply(Term(1), &ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }), Applied::Yes);
+    assert_eq!(
+        r.state.apply(Term(1), &ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None }),
+        Applied::Yes
+    );
     let (mut collector, over) = (Collector::default(), FIRST + HOUR);
     r.collect(&mut collector, &r.known(over));
     r.collect(&mut collector, &r.known(over + 2 * HOUR));

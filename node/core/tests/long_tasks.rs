@@ -1,17 +1,14 @@
 //! Tasks that are too long for an assignment, and sets whose job names their index.
 
-use crate::common::{TestKey, id, job_spec, model};
-use crate::consensus::support::World;
+use crate::common::{id, job_spec, model};
 use crate::holders::JOB;
 use crate::strangers::{STRANGER, Training};
 use starling_core::client::Client;
-use starling_core::consensus::ProposeError;
 use starling_core::task_sets::TaskReader;
 use starling_protocol::assignment::Assignment;
-use starling_protocol::control::{Applied, ControlEntry, JobEnd};
+use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::job::JobSpec;
-use starling_protocol::manifest::Manifest;
-use starling_protocol::record::{NodeRecord, Role};
+use starling_protocol::record::Role;
 use starling_protocol::roster::Strangers;
 use starling_protocol::wire::{Ask, JobAsk};
 use starling_protocol::{JobId, Timestamp};
@@ -30,7 +27,7 @@ fn lines() -> [String; 3] {
 /// A mesh whose first job is over, and the entry of one on [`lines`].
 async fn before_a_long_job() -> (Training, ControlEntry) {
     let training = Training::start(Strangers::Trusted, Role::Client).await;
-    training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }).await;
+    training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None }).await;
     let blobs = training.world.core(id(1)).blobs().clone();
     let store = async {
         let set = blobs.put(lines().join("\n\n").into_bytes()).await.unwrap();
@@ -47,21 +44,6 @@ async fn before_a_long_job() -> (Training, ControlEntry) {
 async fn begin(training: &Training, entry: ControlEntry) {
     training.propose(entry).await;
     sleep(10 * SECOND).await;
-}
-
-/// Has node `n` say that it runs release 0.2.0, until it publishes its next record.
-async fn plays_the_former_release(training: &Training, n: u8) {
-    let core = training.world.core(id(n));
-    let is_known = |server| training.world.core(id(server)).membership().of_record(id(n), |r| r.revision) == Some(0);
-    for _ in 0..1000 {
-        let record = NodeRecord { revision: 0, ..core.membership().of_record(id(n), Clone::clone).unwrap() };
-        training.world.as_node(id(n), async { core.membership().publish_record(record, &TestKey(id(n))) }).await;
-        sleep(SECOND / 100).await;
-        if (1..=3).all(is_known) {
-            return;
-        }
-    }
-    panic!("the servers do not hear of it");
 }
 
 async fn line_of(training: &Training, client: &Client, a: &Assignment) -> String {
@@ -113,35 +95,4 @@ async fn the_next_leader_sends_the_line_of_a_lease_that_it_took_over() {
         line = line_of(&training, &client, &long) => assert!(line == lines()[1]),
         () = renewing => {}
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_client_of_the_former_release_is_told_why_it_gets_no_episode() {
-    let (training, entry) = before_a_long_job().await;
-    begin(&training, entry).await;
-    plays_the_former_release(&training, 99).await;
-    let claimed = training.claim(&training.client(99), 1).await;
-    assert!(claimed.assignments.is_empty());
-    let wait = claimed.wait.unwrap();
-    assert!(wait.contains("has tasks of more than 64 KiB") && wait.ends_with("update it"), "{wait}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_voter_of_the_former_release_keeps_the_job_out_of_the_log() {
-    let world = World::with_group(1, 3).await;
-    let (leader, _) = world.leader().await;
-    let old = (1..=3).map(id).find(|node| *node != leader).unwrap();
-    // A node publishes its record only so often.
-    sleep(10 * SECOND).await;
-    let membership = &world.nodes[&old].membership;
-    let own = membership.of_record(old, Clone::clone).unwrap();
-    membership.publish_record(NodeRecord { revision: 0, sequence: own.sequence + 1, ..own }, &TestKey(old));
-    let is_known = |w: &World| w.nodes[&leader].membership.of_record(old, |record| record.revision) == Some(0);
-    world.until("the leader has its record", 60 * SECOND, is_known).await;
-    let mut spec = job_spec(Manifest::of(b"tasks"));
-    let entry =
-        |spec: &JobSpec| ControlEntry::JobSubmitted { job: JOB, spec: Box::new(spec.clone()), at: Timestamp(1) };
-    assert_eq!(world.groups(leader).propose(&model(), entry(&spec)).await, Ok(Applied::Yes));
-    spec.tasks[0].train_index = Some(Manifest::of(b"index"));
-    assert_eq!(world.groups(leader).propose(&model(), entry(&spec)).await, Err(ProposeError::Outdated(vec![old])));
 }

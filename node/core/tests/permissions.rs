@@ -105,13 +105,12 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
             spec: Box::new(job_spec(Manifest::of(b"{}"))),
             at: Timestamp(1),
         }),
-        Action::EndJob => propose(ControlEntry::JobEnded { job: Default::default(), end: JobEnd::Stopped }),
+        Action::EndJob => propose(ControlEntry::JobEnded { job: Default::default(), end: JobEnd::Stopped, by: None }),
         Action::DeployAgent => {
             let order = Order { model: model(), revision: 0, at: Timestamp(1), change: AgentChange::Unpin };
             propose(ControlEntry::AgentOrdered(Box::new(SignedOrder::seal(order, &TestKey(from)))))
         }
         Action::MoveModel => propose(ControlEntry::ModelMoved { servers: Default::default() }),
-        Action::UpgradeModel => propose(ControlEntry::ModelUpgraded),
         Action::PinVersion => propose(ControlEntry::VersionPinned { name: "kept".into(), pin: None }),
         Action::DropModel => propose(ControlEntry::ModelDropped),
         Action::GiveParts => {

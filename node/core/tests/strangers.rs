@@ -276,11 +276,9 @@ pub(crate) fn request(episode: Option<&Assignment>, call: u32, max_tokens: u32) 
         episode: episode.map_or_else(EpisodeId::default, |a| a.episode),
         call,
         lease: episode.and_then(Assignment::signed_lease).map(Box::new),
-        wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
         priority: 0,
-        tie_break: 0,
         is_buffered: false,
         images: Vec::new(),
     }
@@ -382,7 +380,7 @@ async fn strangers_servers_answer_only_while_a_job_trusts_them() {
     }
     assert_eq!(training.begun(STRANGER), before);
 
-    training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }).await;
+    training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None }).await;
     let over = |w: &World| w.core(id(99)).models().get(&model()).is_some_and(|a| a.running_job.is_none());
     training.world.until("the job is over", 20 * SECOND, over).await;
     assert!(!is_asked(&trusting, Some(&episode)).await);
@@ -401,7 +399,7 @@ async fn strangers_servers_get_no_evaluation() {
     spec.evaluate = EvaluateSpec { at_start: true, samples: 4, pass_reward: 1.0, ..EvaluateSpec::default() };
     let job = JobId([8; 16]);
     training.propose(ControlEntry::JobSubmitted { job, spec: Box::new(spec), at: Timestamp(2) }).await;
-    training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }).await;
+    training.propose(ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None }).await;
     let models = world.core(id(99)).models().clone();
     let serves = |_: &World| {
         models.servers_of(&model()).contains(&id(STRANGER)) && models.get(&model()).unwrap().running_job == Some(job)

@@ -8,7 +8,7 @@ use starling_core::blobs::{BlobError, Blobs};
 use starling_fixtures::noise;
 use starling_memory_network::LinkProfile;
 use starling_protocol::codec::{decode, encode};
-use starling_protocol::manifest::{DeltaManifest, Layout, Manifest};
+use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::record::Role;
 use starling_protocol::wire::{BlobCall, BlobReply, CALL_LEN_BYTES_MAX, Service, Topic};
 use starling_protocol::{Hash, NodeId};
@@ -185,19 +185,19 @@ fn next_version(old: &[u8]) -> Vec<u8> {
     old.iter().enumerate().map(|(i, b)| if i % 4 == 0 { b ^ 5 } else { *b }).collect()
 }
 
-/// Stores `bytes` as weights on node 1: in two shards, or as the single file of former releases.
-async fn put(world: &World, bytes: &[u8], layout: Layout) -> Manifest {
+/// Stores `bytes` as weights on node 1, in two shards.
+async fn put(world: &World, bytes: &[u8]) -> Manifest {
     let core = world.core(id(1));
     let mut writer = core.blobs().writer();
-    for (i, shard) in bytes.chunks(if layout == Layout::Files { bytes.len() / 2 + 4 } else { usize::MAX }).enumerate() {
+    for (i, shard) in bytes.chunks(bytes.len() / 2 + 4).enumerate() {
         writer.begin(&format!("{i}.safetensors"), shard.len() as u64).unwrap();
         writer.append(shard).unwrap();
     }
-    world.as_node(id(1), core.blobs().finish(writer, layout)).await.unwrap()
+    world.as_node(id(1), core.blobs().finish(writer)).await.unwrap()
 }
 
 async fn publish(world: &World, base: &Manifest, new: &[u8]) -> (Manifest, Option<DeltaManifest>) {
-    let full = put(world, new, base.layout()).await;
+    let full = put(world, new).await;
     let delta = world.as_node(id(1), world.core(id(1)).blobs().put_delta(base, &full)).await.unwrap();
     (full, delta)
 }
@@ -209,49 +209,45 @@ async fn open(blobs: &Blobs, weights: &Manifest, delta: Option<&DeltaManifest>) 
 
 #[tokio::test(start_paused = true)]
 async fn a_follower_with_the_base_fetches_the_delta_only() {
-    for layout in [Layout::Files, Layout::SingleFile] {
-        let old = noise(1, 24 * MIB);
-        let new = next_version(&old);
-        let (world, _, blobs, store) = world(b"other").await;
-        attach_receiver(&world);
-        let base = put(&world, &old, layout).await;
-        let (full, delta) = publish(&world, &base, &new).await;
-        let delta = delta.expect("it is shorter");
-        blobs.hold(&base, &[id(1)]).await.unwrap();
-        let before = world.network.calls();
-        assert!(open(&blobs, &full, Some(&delta)).await == new);
-        assert!(world.network.calls() - before < 12, "{} calls", world.network.calls() - before);
-        assert_eq!(missing_chunks(&store, &full).unwrap(), [], "and it can give the whole to others");
-    }
+    let old = noise(1, 24 * MIB);
+    let new = next_version(&old);
+    let (world, _, blobs, store) = world(b"other").await;
+    attach_receiver(&world);
+    let base = put(&world, &old).await;
+    let (full, delta) = publish(&world, &base, &new).await;
+    let delta = delta.expect("it is shorter");
+    blobs.hold(&base, &[id(1)]).await.unwrap();
+    let before = world.network.calls();
+    assert!(open(&blobs, &full, Some(&delta)).await == new);
+    assert!(world.network.calls() - before < 12, "{} calls", world.network.calls() - before);
+    assert_eq!(missing_chunks(&store, &full).unwrap(), [], "and it can give the whole to others");
 }
 
 #[tokio::test(start_paused = true)]
 async fn without_the_base_or_with_a_lying_delta_all_chunks_are_fetched() {
-    for layout in [Layout::Files, Layout::SingleFile] {
-        let old = noise(1, 8 * MIB);
-        let new = next_version(&old);
-        let (world, _, blobs, _store) = world(b"other").await;
-        attach_receiver(&world);
-        let base = put(&world, &old, layout).await;
-        let (full, delta) = publish(&world, &base, &new).await;
-        let delta = delta.unwrap();
-        // The base is not here.
-        assert!(open(&blobs, &full, Some(&delta)).await == new);
-        // The delta belongs to other weights.
-        let third = next_version(&noise(9, 8 * MIB));
-        let (other, _) = publish(&world, &base, &third).await;
-        blobs.hold(&base, &[id(1)]).await.unwrap();
-        assert!(open(&blobs, &other, Some(&delta)).await == third);
-        // Unrelated weights make no delta.
-        assert_eq!(publish(&world, &base, &noise(7, 8 * MIB)).await.1, None);
-    }
+    let old = noise(1, 8 * MIB);
+    let new = next_version(&old);
+    let (world, _, blobs, _store) = world(b"other").await;
+    attach_receiver(&world);
+    let base = put(&world, &old).await;
+    let (full, delta) = publish(&world, &base, &new).await;
+    let delta = delta.unwrap();
+    // The base is not here.
+    assert!(open(&blobs, &full, Some(&delta)).await == new);
+    // The delta belongs to other weights.
+    let third = next_version(&noise(9, 8 * MIB));
+    let (other, _) = publish(&world, &base, &third).await;
+    blobs.hold(&base, &[id(1)]).await.unwrap();
+    assert!(open(&blobs, &other, Some(&delta)).await == third);
+    // Unrelated weights make no delta.
+    assert_eq!(publish(&world, &base, &noise(7, 8 * MIB)).await.1, None);
 }
 
 #[tokio::test(start_paused = true)]
 async fn two_replicas_with_different_flipped_bits_mend_each_other() {
     let bytes = noise(1, 8 * MIB);
     let (world, _, blobs, store) = world(b"other").await;
-    let weights = put(&world, &bytes, Layout::Files).await;
+    let weights = put(&world, &bytes).await;
     world.as_node(id(1), world.core(id(1)).blobs().place(id(2), vec![weights.clone()], None)).await.unwrap();
     let name = Hash::of(&bytes[..4 * MIB + 4]).to_string();
     let flip = |store: &dyn Store, at: usize| {

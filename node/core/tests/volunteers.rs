@@ -8,11 +8,11 @@ use crate::strangers::{STRANGER, Training, request};
 use starling_core::client::{Client, ClientConfig};
 use starling_protocol::Timestamp;
 use starling_protocol::assignment::Assignment;
-use starling_protocol::record::{NodeRecord, Pause, Role};
+use starling_protocol::record::{Pause, Role};
 use starling_protocol::rollout::{Receipt, Rollout, verify_rollout};
 use starling_protocol::roster::Strangers;
-use starling_protocol::volunteers::{Exclusion, Fault};
-use starling_protocol::wire::{AGENTS_REVISION, Generate};
+use starling_protocol::volunteers::Exclusion;
+use starling_protocol::wire::Generate;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -96,18 +96,6 @@ impl Trial {
     fn excluded_at(&self, node: u8) -> BTreeMap<Exclusion, u64> {
         self.training.world.core(id(node)).model_status(&model()).excluded_calls.0
     }
-
-    /// Has `node` say that it runs release 0.4.0.
-    async fn downgrade(&self, node: u8) {
-        let world = &self.training.world;
-        let core = world.core(id(node));
-        let own = core.membership().of_record(id(node), Clone::clone).unwrap();
-        let revision = AGENTS_REVISION - 1;
-        let record = NodeRecord { revision, sequence: own.sequence + 1_000_000_000, ..own };
-        world.as_node(id(node), async { core.membership().publish_record(record, &TestKey(id(node))) }).await;
-        let known = |world: &World| world.core(id(CLIENT)).membership().of_record(id(node), |it| it.revision);
-        world.until("the client knows it", 10 * SECOND, |world| known(world) == Some(revision)).await;
-    }
 }
 
 fn parts(rollout: &Rollout) -> Vec<Part> {
@@ -131,17 +119,6 @@ async fn a_completion_under_a_grammar_goes_to_a_volunteer_and_moves_with_its_mas
     assert_eq!(moved.timelines, whole.timelines);
     for (span, receipt) in moved.turns[0].parts() {
         assert_eq!(receipt.masked(), Some((1.0, &vec![-0.125; span.len()][..])));
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn volunteers_get_no_grammar_while_they_or_a_voter_are_outdated() {
-    for (node, reason) in [(1, Exclusion::OutdatedVoter), (STRANGER, Exclusion::OutdatedVolunteers)] {
-        let trial = Trial::start().await;
-        trial.downgrade(node).await;
-        assert_eq!(parts(&trial.complete(trial.with_grammar()).await), [Part::Invited(8)]);
-        assert_eq!(parts(&trial.complete(trial.plain(false)).await), [Part::Volunteer(8)]);
-        assert_eq!(trial.excluded_at(CLIENT), [(reason, 1)].into());
     }
 }
 
@@ -188,20 +165,6 @@ async fn a_volunteers_receipt_outlasts_the_loss_of_the_next_server() {
         let parts = parts(&trial.finish(&mut completion).await);
         assert_eq!(parts.split_first(), Some((&Part::Volunteer(3), &rest[..])));
         assert!(trial.is_leased());
-    }
-}
-
-#[tokio::test(start_paused = true)]
-async fn with_an_outdated_voter_only_an_episode_that_has_read_nothing_survives() {
-    for is_buffered in [true, false] {
-        let trial = Trial::start().await;
-        trial.downgrade(1).await;
-        let mut completion = trial.begin(trial.plain(is_buffered)).await;
-        trial.training.controls[&STRANGER].loses_device.store(true, Ordering::Relaxed);
-        assert_eq!(parts(&trial.finish(&mut completion).await), [Part::Invited(if is_buffered { 8 } else { 5 })]);
-        assert_eq!(trial.is_leased(), is_buffered);
-        let refusals = trial.client.core().authorization().refusals();
-        assert_eq!((refusals[0].from, &refusals[0].why), (id(STRANGER), &Fault::Stream.to_string()));
     }
 }
 

@@ -9,7 +9,7 @@ use starling_api::types::models::ModelView;
 use starling_api::types::nodes::ConnectionKind;
 use starling_api::types::status::Status;
 use starling_api::units::show_bytes;
-use starling_protocol::wire::{WIRE_VERSION, revision};
+use starling_protocol::wire::WIRE_VERSION;
 use std::io::{Cursor, Write};
 use std::path::Path;
 use sysinfo::System;
@@ -111,7 +111,6 @@ fn machine() -> Value {
     json!({
         "version": env!("CARGO_PKG_VERSION"),
         "wire_version": WIRE_VERSION,
-        "wire_revision": revision(),
         "cuda": cfg!(feature = "cuda"),
         "system": System::long_os_version(),
         "kernel": System::kernel_version(),

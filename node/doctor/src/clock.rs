@@ -49,7 +49,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
     sorted.sort_unstable();
     let Some(median) = sorted.get(sorted.len() / 2).copied() else {
         return vec![match facts.has_peers {
-            true => Outcome::NotMeasured("no other member reports its time: older releases do not".into()),
+            true => Outcome::NotMeasured("no other member reports its time".into()),
             false => Outcome::Fine("there is no other member's clock to compare with".into()),
         }];
     };

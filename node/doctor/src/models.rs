@@ -3,7 +3,7 @@
 use super::job::JobTrainer;
 use starling_api::types::jobs::Quantization;
 use starling_checkpoint::tensor_files::Dtype;
-use starling_checkpoint::{Import, ImportLayout, LlamaConfig, ModelShape, declared_dtype, int4};
+use starling_checkpoint::{Import, LlamaConfig, ModelShape, declared_dtype, int4};
 use starling_compute::ModelSize;
 use starling_daemon::config::settings::RunSettings;
 use starling_external::{Gpu, PlanInput};
@@ -68,8 +68,8 @@ pub(crate) fn sources<'a>(
 /// Reads no weights but those that tell whether the embeddings are tied.
 pub(crate) fn inspect(name: ModelName, path: &Path, quantize: Option<Quantization>) -> Option<Model> {
     if let Ok(import) = Import::inspect(path).and_then(|it| if quantize.is_some() { it.into_int4() } else { Ok(it) }) {
-        let len_bytes = import.len_bytes(ImportLayout::Original).ok()?;
-        let config_json = import.small_files(ImportLayout::Original).remove("config.json")?;
+        let len_bytes = import.len_bytes().ok()?;
+        let config_json = import.small_files().remove("config.json")?;
         return Some(Model {
             name,
             config: import.config().ok().cloned(),

@@ -2,7 +2,7 @@
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
-use starling_checkpoint::{Import, ImportLayout};
+use starling_checkpoint::Import;
 use starling_daemon::serving::model_files::chat_format;
 use starling_gateway::text::{ChatFormat, FormatError, TemplateProblem};
 use starling_protocol::ModelName;
@@ -15,7 +15,7 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
         return vec![Outcome::Fine("no model is given with --model".into())];
     }
     let check = |(model, path): &(ModelName, PathBuf)| match Import::inspect(path) {
-        Ok(import) => judge(model, chat_format(&import.small_files(ImportLayout::Original))),
+        Ok(import) => judge(model, chat_format(&import.small_files())),
         Err(_) => vec![unreadable(model)],
     };
     target.settings.bring.iter().flat_map(check).collect()

@@ -22,7 +22,7 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let records = node.core.membership().live_records().into_iter();
     let others = records
         .filter(|record| record.node != node.core.node())
-        .map(|record| (record.node.short(), record.release().to_owned()));
+        .map(|record| (record.node.short(), record.version.clone()));
     let reports = node.mesh.reachability().into_iter().chain(node.core.missed());
     let mut apart: Vec<_> = reports
         .filter(|report| report.kind == DialFailure::OtherVersion)
@@ -65,7 +65,7 @@ fn judge(facts: &Facts) -> Vec<Outcome> {
         found.push(Outcome::Fault(Finding::new(
             Fault::OlderPeer,
             format!("the mesh has {nodes} with a release older than {}: {named}", facts.own),
-            "a model gets this release's new features only once all its voters run it",
+            "those nodes lack the newer release's fixes",
             "Stop those nodes one at a time, replace the program, and start them again.",
         )));
     }

@@ -1,7 +1,7 @@
 //! The environment in which tests run vLLM and PyTorch.
 
+use starling_checkpoint::Import;
 use starling_checkpoint::tensor_files::named_files;
-use starling_checkpoint::{Import, ImportLayout};
 use starling_external::Python;
 use starling_protocol::files::NamedFiles;
 use std::path::Path;
@@ -20,6 +20,6 @@ pub(crate) fn starling() -> std::path::PathBuf {
 pub(crate) fn imported(directory: &Path, is_int4: bool) -> (Vec<u8>, NamedFiles) {
     let (import, mut files) = (Import::inspect_for(directory, true).unwrap(), std::collections::BTreeMap::new());
     let import = if is_int4 { import.into_int4().unwrap() } else { import };
-    import.write(ImportLayout::Original, &mut files, &0.into()).unwrap();
-    (import.small_files(ImportLayout::Original).remove("config.json").unwrap(), named_files(files))
+    import.write(&mut files, &0.into()).unwrap();
+    (import.small_files().remove("config.json").unwrap(), named_files(files))
 }

@@ -146,10 +146,6 @@ pub trait Backend: Send + Sync + 'static {
     /// ids in order, once as many nodes as the assignment asks hold them durably, each node all or none. The gateway
     /// lets it run to its end even if the caller goes away.
     async fn seal(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError>;
-    /// The nodes that may have to store or train a rollout of `model`, and whose release reads no tree of tokens.
-    fn outdated_readers(&self, _model: &ModelName) -> Vec<NodeId> {
-        Vec::new()
-    }
     /// Tells the leader that the agent failed an episode, which is given back next.
     async fn agent_failed(&self, _episode: EpisodeId, _failure: AgentFailure, _cause: &str) {}
 

@@ -203,11 +203,9 @@ impl Call {
                 episode: recording.as_ref().map_or_else(EpisodeId::default, |r| r.in_flight.episode().id()),
                 call: 0,
                 lease: recording.as_ref().and_then(|r| r.in_flight.episode().assignment.signed_lease()).map(Box::new),
-                wants_progress: true,
                 oldest_version: Default::default(),
                 can_move: false,
                 priority: 0,
-                tie_break: 0,
                 images: spans,
                 is_buffered: !settings.is_streamed,
             },
@@ -268,7 +266,7 @@ impl Call {
                     max_tokens,
                     temperature: self.request.temperature,
                 };
-                in_flight.reserve(need, || self.inner.backend.outdated_readers(&self.model))?
+                in_flight.reserve(need)?
             }
         };
         let limit = if self.request.max_tokens == room { EpisodeEnd::Context } else { EpisodeEnd::MaxTokens };

@@ -16,7 +16,7 @@ use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::image::Images;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::timeline::TimelineTree;
-use starling_protocol::{EpisodeId, EpisodeKey, NodeId, RolloutId, Timestamp};
+use starling_protocol::{EpisodeId, EpisodeKey, RolloutId, Timestamp};
 use std::collections::{HashMap, VecDeque};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
@@ -248,11 +248,11 @@ impl InFlight {
     }
 
     /// Reserves room for the call in the episode's budget and rollout. Returns the length that each of its answers may have.
-    pub(crate) fn reserve(&mut self, mut need: Need, outdated: impl FnOnce() -> Vec<NodeId>) -> Result<u32, ApiError> {
+    pub(crate) fn reserve(&mut self, mut need: Need) -> Result<u32, ApiError> {
         let mut state = self.episode.state();
         let completions = u32::try_from(need.answers).unwrap_or(u32::MAX);
         need.max_tokens = need.max_tokens.min(state.history.allowance(completions)?);
-        let fitting = need.fit(&state.tree, state.reserved, outdated);
+        let fitting = need.fit(&state.tree, state.reserved);
         let (max_tokens, room) = fitting.inspect_err(|_| state.history.limit = Some(EpisodeEnd::MaxTokens))?;
         state.history.note_accepted(completions);
         self.unanswered = completions;

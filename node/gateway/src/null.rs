@@ -230,10 +230,7 @@ impl Backend for NullBackend {
     }
 
     async fn seal(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError> {
-        let sealed = rollouts
-            .iter()
-            .map(|r| r.seal_for(&*self.signer, starling_protocol::wire::WIRE_REVISION))
-            .collect::<Result<Vec<_>, _>>()?;
+        let sealed = rollouts.iter().map(|r| r.seal(&*self.signer)).collect::<Result<Vec<_>, _>>()?;
         let ids = sealed.iter().map(|s| s.id).collect();
         let mut kept = self.sealed.lock();
         kept.extend(sealed);

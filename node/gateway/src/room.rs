@@ -6,7 +6,6 @@
 
 use crate::api::ApiError;
 use axum::http::StatusCode;
-use starling_protocol::NodeId;
 use starling_protocol::rollout::{
     CALL_TOKENS_MAX, Grammar, MOVES_MAX, MaskedLogprobs, TIMELINE_TOKENS_MAX, TIMELINES_MAX, TURNS_MAX,
 };
@@ -85,13 +84,7 @@ impl Need {
     }
 
     /// The length that each answer may have beside the calls of `tree` and the `reserved` ones, and the room for them.
-    /// `outdated` names the readers that know no trees.
-    pub(crate) fn fit(
-        &self,
-        tree: &TimelineTree,
-        reserved: Reserved,
-        outdated: impl FnOnce() -> Vec<NodeId>,
-    ) -> Result<(u32, Reserved), ApiError> {
+    pub(crate) fn fit(&self, tree: &TimelineTree, reserved: Reserved) -> Result<(u32, Reserved), ApiError> {
         let refuse = |what: String| {
             let mut message = format!("the episode would have {what}: its rollout could not be stored");
             if self.grammar.is_some() || !tree.grammars().is_empty() {
@@ -120,18 +113,7 @@ impl Need {
             let coming = reserved.calls + n * prompt_len;
             let (expanded, calls) = (tree.leaf_tokens() + coming, tree.call_tokens() + coming);
             let left = TIMELINE_TOKENS_MAX.saturating_sub(expanded).min(CALL_TOKENS_MAX.saturating_sub(calls));
-            let as_tree = room_beside(stored).min(left / n);
-            let outdated = if as_tree > room { outdated() } else { Vec::new() };
-            if outdated.is_empty() {
-                room = room.max(as_tree);
-            } else if room == 0 {
-                let nodes: Vec<String> = outdated.iter().map(NodeId::short).collect();
-                return refuse(format!(
-                    "{whole} tokens in its timelines together (at most {STORED_TOKENS_MAX} until these nodes are \
-                     updated: {})",
-                    nodes.join(", ")
-                ));
-            }
+            room = room.max(room_beside(stored).min(left / n));
             if room == 0 {
                 return refuse(format!(
                     "{stored} tokens (at most {STORED_TOKENS_MAX}), {expanded} in its timelines together (at most \

@@ -41,7 +41,7 @@ const MALFORMED_POINTS: f64 = 5.0;
 pub(crate) enum Signal {
     /// Asks the peer to dial this node's TCP port now, because this node dials the peer's at the same moment.
     Punch = 253,
-    /// Says that its connection is for bulk data. Release 0.5.0 answers that it does not know this call.
+    /// Says that its connection is for bulk data.
     Bulk = 254,
     /// Measures the round trip.
     Probe = 255,
@@ -51,7 +51,6 @@ pub(crate) enum Signal {
 const OK: u8 = 0;
 const MALFORMED: u8 = 1;
 const UNAVAILABLE: u8 = 2;
-const UNKNOWN: u8 = 3;
 
 /// A substream for calls that this node makes.
 pub(crate) struct CallStream {
@@ -177,7 +176,6 @@ fn outcome(peer: NodeId, status: u8, answer: Bytes) -> Result<Bytes, CallError> 
     match status {
         OK => Ok(answer),
         MALFORMED | UNAVAILABLE => Err(CallError::Failed { peer, reason: text(&answer) }),
-        UNKNOWN => Err(CallError::Unknown { peer, reason: text(&answer) }),
         other => Err(CallError::Failed { peer, reason: format!("the response has the unknown status {other}") }),
     }
 }
@@ -237,7 +235,7 @@ async fn serve_all(shared: &Arc<Shared>, peer: NodeId, connection: ConnectionId,
         let body = inbox.take(HEADER_LEN, len);
         let request = body.clone();
         let answer = match shared.logic() {
-            _ if known.is_none() => Err(InboundError::Unknown(format!("it does not know service {kind}"))),
+            _ if known.is_none() => Err(InboundError::Malformed(format!("there is no service {kind}"))),
             // Scores and parts take long and are of use to their caller only: the work ends when the caller hangs up.
             Ok(logic) if matches!(service, Service::Scoring | Service::Parts) => tokio::select! {
                 biased;
@@ -280,7 +278,6 @@ async fn serve_all(shared: &Arc<Shared>, peer: NodeId, connection: ConnectionId,
                 reply_reason(io, MALFORMED, &e.to_string()).await?;
             }
             Err(e @ InboundError::Unavailable(_)) => reply_reason(io, UNAVAILABLE, &e.to_string()).await?,
-            Err(e @ InboundError::Unknown(_)) => reply_reason(io, UNKNOWN, &e.to_string()).await?,
         }
     }
 }

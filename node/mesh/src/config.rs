@@ -120,10 +120,12 @@ impl Default for Limits {
     }
 }
 
+const RELEASE: &str = env!("CARGO_PKG_VERSION");
+
 /// The mesh's protocol names. Each carries the network, so that no message of another mesh is ever understood.
 #[derive(Clone, Debug)]
 pub(crate) struct Names {
-    /// Told by identify: `/starling/<first 8 digits>/<version>`, and what else nodes of version 7 show to people.
+    /// Told by identify: `/starling/<first 8 digits>/<protocol number> <release>`. Every release parses it up to the space.
     pub(crate) mesh: String,
     pub(crate) kad: StreamProtocol,
     pub(crate) gossip: StreamProtocol,
@@ -139,7 +141,7 @@ impl Names {
             StreamProtocol::try_from_owned(format!("/starling/{short}/{what}/{WIRE_VERSION}")).expect("starts with /")
         };
         Self {
-            mesh: format!("/starling/{short}/{WIRE_VERSION} (a newer Starling: update this node)"),
+            mesh: format!("/starling/{short}/{WIRE_VERSION} {RELEASE}"),
             kad: name("kad"),
             gossip: name("gossip"),
             call: name("call"),
@@ -166,23 +168,21 @@ impl Names {
         };
         let shown = || reported.chars().take(64).collect::<String>();
         match (parts(reported), parts(&self.mesh)) {
-            (Some((theirs, version)), Some((ours, _))) if theirs == ours => match version.cmp(&WIRE_VERSION) {
-                Ordering::Equal => None,
-                Ordering::Less => Some(Failure::new(
-                    DialFailure::OtherVersion,
-                    format!(
-                        "it runs an older Starling, which speaks version {version} of the messages, this node \
-                     {WIRE_VERSION}: update it"
-                    ),
-                )),
-                Ordering::Greater => Some(Failure::new(
-                    DialFailure::OtherVersion,
-                    format!(
-                        "it runs a newer Starling, which speaks version {version} of the messages, this node \
-                     {WIRE_VERSION}: update this node"
-                    ),
-                )),
-            },
+            (Some((theirs, protocol)), Some((ours, _))) if theirs == ours => {
+                let remedy = match protocol.cmp(&WIRE_VERSION) {
+                    Ordering::Equal => return None,
+                    Ordering::Less => "upgrade that node",
+                    Ordering::Greater => "upgrade this node",
+                };
+                // Only protocols from 9 on name their release.
+                let named = reported.split(' ').nth(1).filter(|_| protocol >= 9).unwrap_or("0.6.0 or older");
+                let release: String = named.chars().take(16).flat_map(char::escape_default).collect();
+                let message = format!(
+                    "it runs release {release} with protocol {protocol}, and this node release {RELEASE} with protocol \
+                     {WIRE_VERSION}: {remedy}"
+                );
+                Some(Failure::new(DialFailure::OtherVersion, message))
+            }
             _ => Some(Failure::new(
                 DialFailure::OtherMesh,
                 format!("other mesh: the peer speaks {:?}, this node {:?}", shown(), self.mesh),
@@ -210,12 +210,13 @@ mod tests {
     fn a_peer_of_another_version_is_told_from_one_of_another_mesh() {
         let names = Names::new(Hash([0xab; 32]));
         assert_eq!(names.objection(&names.mesh), None);
-        assert_eq!(names.objection("/starling/abababab/8"), None);
-        assert!(names.objection("/starling/abababab/7").unwrap().message.ends_with("this node 8: update it"));
-        assert!(names.objection("/starling/abababab/9 (anything)").unwrap().message.ends_with("update this node"));
+        assert_eq!(names.objection(&format!("/starling/abababab/{WIRE_VERSION} 9.9.9")), None);
+        let older = names.objection("/starling/abababab/8 (a newer Starling: update this node)").unwrap().message;
+        assert!(older.starts_with("it runs release 0.6.0 or older") && older.ends_with("upgrade that node"), "{older}");
+        let newer = names.objection("/starling/abababab/99 3.1.0").unwrap().message;
+        assert!(newer.starts_with("it runs release 3.1.0") && newer.ends_with("upgrade this node"), "{newer}");
         for other in ["/starling/cdcdcdcd/8", "/ipfs/0.1.0", ""] {
             assert!(names.objection(other).unwrap().message.starts_with("other mesh: "), "{other}");
         }
-        assert!(names.mesh.len() <= 64, "nodes of version 7 show no more");
     }
 }

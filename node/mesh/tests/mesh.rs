@@ -74,11 +74,6 @@ async fn refusals_timeouts_and_excess_are_told_apart() {
         Err(CallError::Failed { peer: p, reason }) if p == peer => reason,
         other => panic!("{other:?}"),
     };
-    for _ in 0..30 {
-        let error = call(b"new", LIMIT).await.unwrap_err();
-        assert_eq!(error, CallError::Unknown { peer, reason: "a call of the next release".into() });
-    }
-    assert!(a.mesh.score(b.id()).await.is_none_or(|s| s >= 0.0), "a newer release is nobody's fault");
     assert_eq!(reason(call(b"malformed", LIMIT).await), "malformed request: no such message");
     assert_eq!(reason(call(b"unavailable", LIMIT).await), "the disk is full");
     assert!(reason(call(b"long", LIMIT).await).contains("at most"));

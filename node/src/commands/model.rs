@@ -59,9 +59,6 @@ pub async fn change(client: &AdminClient, model: &ModelName, change: ModelChange
         ModelChange::Copy { name, .. } => format!("{name} is a copy of version {version} of {model}"),
         ModelChange::Pin { name, .. } => format!("version {version} is pinned as {model}@{name}"),
         ModelChange::Unpin(name) => format!("version {version} is no longer pinned as {model}@{name}"),
-        ModelChange::Upgrade => {
-            format!("{model} is upgraded: nodes of former releases can no longer serve or train it")
-        }
         ModelChange::Drop => format!("{model} is dropped"),
         ModelChange::Move(to) if to.is_empty() => format!("{model} goes to all servers"),
         ModelChange::Move(to) => format!("{model} goes to {}", to.join(", ")),

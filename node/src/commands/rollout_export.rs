@@ -113,8 +113,7 @@ fn write_episode(
     } else {
         summary.episodes += 1;
         summary.with_images += usize::from(conversations.iter().flatten().any(|message| !message.images.is_empty()));
-        let guessed = if rows.is_empty() { guessed_rows(conversations) } else { Vec::new() };
-        for (index, ExportedRow { content, difference }) in rows.iter().chain(&guessed).enumerate() {
+        for (index, ExportedRow { content, difference }) in rows.iter().enumerate() {
             let id = format!("{}-{index}", columns.rollout);
             serde_json::to_writer(&mut *file, &Row { id: &id, columns, same_tokens: difference.is_none(), content })?;
             writeln!(file)?;
@@ -125,26 +124,6 @@ fn write_episode(
         }
     }
     Ok(())
-}
-
-/// The rows for the answer of a node of release 0.5.0.
-fn guessed_rows(conversations: &[Vec<TranscriptMessage>]) -> Vec<ExportedRow> {
-    // Conversations that branch share their first turns, which should train only once.
-    let mut seen_turns = HashSet::new();
-    let row = |conversation: &Vec<TranscriptMessage>| {
-        let messages = conversation.iter().map(|it| {
-            let trains = it.turn.is_some_and(|turn| seen_turns.insert(turn));
-            RowMessage {
-                message: it.into(),
-                weight: (it.role == "assistant").then_some(trains.into()),
-                truncated: false,
-            }
-        });
-        let content =
-            RowContent::Chat { messages: messages.collect(), tools: None, chat_template_kwargs: Default::default() };
-        ExportedRow { content, difference: Some(RowDifference::Guessed) }
-    };
-    conversations.iter().map(row).collect()
 }
 
 fn cause_in_words(difference: RowDifference) -> &'static str {

@@ -219,7 +219,7 @@ fn refused(all: &[RefusedRequest]) -> Vec<String> {
 fn store(store: &StoreStatus) -> String {
     let left = store.headroom_bytes.map(|bytes| format!(", {} left", show_bytes(bytes)));
     let intake = match store.intake {
-        Intake::Open | Intake::Newer => "",
+        Intake::Open => "",
         Intake::Full => ", full",
         Intake::Draining => ", draining",
     };

@@ -120,7 +120,8 @@ pub fn upgrade(data: &DataDir, json: bool) -> anyhow::Result<()> {
     let store = open(data)?;
     let mut progress = Progress::default();
     let say = |done, of| progress.say_part("rewriting values", done, of);
-    let rewritten = consensus::upgrade(&*store, consensus::UPGRADE_ROWS, say).context("cannot upgrade the store")?;
+    let rewritten = consensus::upgrade(&store, &Ed25519Verifier, consensus::UPGRADE_ROWS, say)
+        .context("cannot upgrade the store")?;
     drop(progress);
     store.flush()?;
     print(json, &json!({ "rewritten": rewritten, "format": FORMAT_VERSION }), || match rewritten {

@@ -16,7 +16,7 @@ use std::time::Duration;
 /// The calls that may be in flight to one peer: so many [control calls](Service::is_control), and as many others.
 pub const CALLS_PER_PEER: usize = 64;
 
-/// A call got no answer. None of these says whether the peer acted on the request, except `NotConnected`, `Unknown` and
+/// A call got no answer. None of these says whether the peer acted on the request, except `NotConnected` and
 /// `TooLong`, where it did not.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CallError {
@@ -26,9 +26,6 @@ pub enum CallError {
     /// No answer in time.
     #[error("{peer} gave no answer within {after:?}")]
     Timeout { peer: NodeId, after: Duration },
-    /// The peer is of an older release, which does not know this call. Nothing has happened.
-    #[error("{peer} does not know this call: update it ({reason})")]
-    Unknown { peer: NodeId, reason: String },
     /// The connection broke, or the peer refused the call.
     #[error("call to {peer} failed: {reason}")]
     Failed { peer: NodeId, reason: String },
@@ -112,19 +109,11 @@ pub enum InboundError {
     /// This node cannot serve it now.
     #[error("{0}")]
     Unavailable(String),
-    /// The call is of a newer release; nobody's fault.
-    #[error("{0}")]
-    Unknown(String),
 }
 
 impl From<DecodeError> for InboundError {
     fn from(error: DecodeError) -> Self {
-        match error {
-            DecodeError::Newer { .. } => Self::Unknown(error.to_string()),
-            DecodeError::TooLong { .. } | DecodeError::Malformed { .. } | DecodeError::Trailing { .. } => {
-                Self::Malformed(error.to_string())
-            }
-        }
+        Self::Malformed(error.to_string())
     }
 }
 
@@ -132,10 +121,7 @@ impl InboundError {
     /// The error as the caller `peer` asked sees it.
     #[must_use]
     pub fn at_caller(self, peer: NodeId) -> CallError {
-        match self {
-            Self::Unknown(reason) => CallError::Unknown { peer, reason },
-            Self::Malformed(_) | Self::Unavailable(_) => CallError::Failed { peer, reason: self.to_string() },
-        }
+        CallError::Failed { peer, reason: self.to_string() }
     }
 }
 

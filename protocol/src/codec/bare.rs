@@ -17,7 +17,7 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 /// # Errors
 /// [`DecodeError`] when the input is too long, malformed or has a tail.
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8], max: usize) -> Result<T, DecodeError> {
-    super::read(what, bytes, max, Reader::bare(bytes)).map(|(value, _)| value)
+    super::read(what, bytes, max, Reader::bare(bytes))
 }
 
 /// Number of fields that a struct, or a variant of an enum, had when its plain form was last written. It never changes.

@@ -1,8 +1,7 @@
 //! Reads values; see the module above for the format.
 
+use super::bare;
 use super::verbatim::VERBATIM;
-use super::{NEWER, bare};
-use crate::next_release;
 use serde::de::{self, DeserializeSeed, IntoDeserializer, Visitor};
 use std::fmt;
 
@@ -11,11 +10,6 @@ use std::fmt;
 pub(super) enum Fault {
     Postcard(postcard::Error),
     Said(Box<str>),
-    /// A variant that this release does not have.
-    Newer {
-        of: &'static str,
-        variant: u32,
-    },
 }
 
 type Result<T> = std::result::Result<T, Fault>;
@@ -25,7 +19,6 @@ impl fmt::Display for Fault {
         match self {
             Self::Postcard(error) => error.fmt(f),
             Self::Said(text) => f.write_str(text),
-            Self::Newer { of, variant } => write!(f, "unknown number {variant} of `{of}`"),
         }
     }
 }
@@ -52,14 +45,11 @@ pub(super) struct Reader<'de> {
     is_last: bool,
     /// Whether nothing has a length.
     bare: bool,
-    /// Whether to read as the next release would, see [`next_release`].
-    next: bool,
-    knows_all: bool,
 }
 
 impl<'de> Reader<'de> {
     pub(super) fn new(bytes: &'de [u8]) -> Self {
-        Self { rest: bytes, is_last: true, bare: false, next: next_release::is_on(), knows_all: true }
+        Self { rest: bytes, is_last: true, bare: false }
     }
     pub(super) fn bare(bytes: &'de [u8]) -> Self {
         Self { bare: true, ..Self::new(bytes) }
@@ -70,10 +60,6 @@ impl<'de> Reader<'de> {
     /// Place of the next byte in `bytes`, of which this is a reader.
     pub(super) fn place_in(&self, bytes: &[u8]) -> usize {
         self.rest.as_ptr().addr().saturating_sub(bytes.as_ptr().addr())
-    }
-    /// Whether nothing was skipped so far.
-    pub(super) fn knows_all(&self) -> bool {
-        self.knows_all
     }
 
     #[inline]
@@ -94,7 +80,7 @@ impl<'de> Reader<'de> {
         Ok(usize::try_from(len).unwrap_or(usize::MAX))
     }
 
-    /// Reads a value that may be longer than this release knows. `read` sees the value's own bytes alone.
+    /// Reads a value behind its length. `read` sees the value's own bytes alone.
     #[inline]
     fn bounded<T>(&mut self, read: impl FnOnce(&mut Self) -> Result<T>) -> Result<T> {
         let is_last = std::mem::replace(&mut self.is_last, false);
@@ -108,7 +94,6 @@ impl<'de> Reader<'de> {
             (self.rest, behind) = (value, others);
         }
         let value = read(self)?;
-        self.knows_all &= self.rest.is_empty() || (self.next && self.rest == next_release::FIELD);
         self.rest = behind;
         Ok(value)
     }
@@ -290,18 +275,8 @@ impl<'r, 'de> de::EnumAccess<'de> for Enum<'r, 'de> {
     #[inline]
     fn variant_seed<T: DeserializeSeed<'de>>(self, seed: T) -> Result<(T::Value, Variant<'r, 'de>)> {
         let Self { reader, name, variants } = self;
-        let mut number = reader.postcard(|p| <u32 as de::Deserialize>::deserialize(p))?;
-        if reader.next {
-            number = next_release::known(name, variants, number);
-        }
-        let known = variants.get(number as usize).copied().filter(|v| !NEWER.contains(v));
-        if known.is_none() {
-            reader.knows_all = false;
-            // Else the number goes to the variant with `#[serde(other)]`.
-            if !variants.last().is_some_and(|v| NEWER.contains(v)) {
-                return Err(Fault::Newer { of: name, variant: number });
-            }
-        }
+        let number = reader.postcard(|p| <u32 as de::Deserialize>::deserialize(p))?;
+        let known = variants.get(number as usize).copied();
         let value = seed.deserialize::<de::value::U32Deserializer<Fault>>(number.into_deserializer())?;
         Ok((value, Variant { reader, of: name, name: known.unwrap_or_default() }))
     }

@@ -1,6 +1,6 @@
 //! Values in stores. Those of store format 6 are plain postcard; newer ones have a mark in front.
 
-use super::{DecodeError, encode_for, read_marked};
+use super::{DecodeError, read_marked};
 use serde::{Serialize, de::DeserializeOwned};
 
 /// Begins with a zero of two bytes, which postcard never writes. Only a plain value that begins with random bytes, a
@@ -16,7 +16,7 @@ pub fn is_plain(bytes: &[u8]) -> bool {
 /// Encodes `value` for a store.
 #[must_use]
 pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
-    [MARK, &encode_for(value, 0)].concat()
+    [MARK, &super::encode(value)].concat()
 }
 
 /// Decodes exactly one `T` from the bytes in a store, of which there may be at most `max`.
@@ -24,18 +24,6 @@ pub fn encode<T: Serialize + ?Sized>(value: &T) -> Vec<u8> {
 /// # Errors
 /// As [`super::decode`].
 pub fn decode<T: DeserializeOwned>(what: &'static str, bytes: &[u8], max: usize) -> Result<T, DecodeError> {
-    decode_known(what, bytes, max).map(|(value, _)| value)
-}
-
-/// As [`decode`]; also says whether this release knows all that the value has.
-///
-/// # Errors
-/// As [`decode`].
-pub fn decode_known<T: DeserializeOwned>(
-    what: &'static str,
-    bytes: &[u8],
-    max: usize,
-) -> Result<(T, bool), DecodeError> {
     if bytes.len() > max {
         return Err(DecodeError::TooLong { what, got: bytes.len(), max });
     }

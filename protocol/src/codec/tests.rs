@@ -1,4 +1,4 @@
-//! Two releases of the same types, each of which reads what the other wrote.
+//! Two releases of the same types, of which the newer one reads what the older one stored.
 
 use super::*;
 use serde::Deserialize;
@@ -75,17 +75,8 @@ fn new_part(name: &str, size: u64, inside: Option<Part>) -> NewPart {
     NewPart { name: name.into(), size, inside }
 }
 
-fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<(T, bool), DecodeError> {
-    decode_known("message", bytes, 1 << 20)
-}
-
-#[test]
-fn an_older_reader_skips_new_fields_at_every_depth() {
-    let state = NewState::Full { free: 7, since: 9 };
-    let parts = vec![new_part("a", 5, Some(part("b"))), new_part("c", 0, None)];
-    let new = NewRecord { id: 300, parts, state, last: 1, notes: vec!["n".into()] };
-    let old = Record { id: 300, parts: vec![part("a"), part("c")], state: State::Full { free: 7 }, last: 1 };
-    assert_eq!(read(&encode(&new)), Ok((old, false)));
+fn read<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, DecodeError> {
+    decode("message", bytes, 1 << 20)
 }
 
 #[test]
@@ -93,32 +84,23 @@ fn a_newer_reader_fills_in_what_an_older_writer_lacks() {
     let old = Record { id: 1, parts: vec![part("a")], state: State::Full { free: 7 }, last: 1 };
     let state = NewState::Full { free: 7, since: 0 };
     let new = NewRecord { id: 1, parts: vec![new_part("a", 0, None)], state, last: 1, notes: vec![] };
-    assert_eq!(read(&encode(&old)), Ok((new, true)));
+    assert_eq!(read(&encode(&old)), Ok(new));
 }
 
 #[test]
-fn unknown_variants_are_told_or_become_the_newer_one() {
-    let new = NewRecord { id: 1, parts: vec![], state: NewState::Moving(part("x")), last: 9, notes: vec![] };
+fn what_a_release_stored_in_place_of_an_unknown_variant_is_no_variant_of_today() {
     let old = Record { id: 1, parts: vec![], state: State::Newer, last: 9 };
-    assert_eq!(read(&encode(&new)), Ok((old.clone(), false)));
-    // Passed on, it is no variant that a newer release knows.
-    let passed_on: NewRecord = read(&encode(&old)).unwrap().0;
-    assert_eq!(passed_on.state, NewState::Newer);
-    let unknown = read::<Call>(&encode(&NewCall::Move(part("x")))).unwrap_err();
-    assert_eq!(unknown, DecodeError::Newer { what: "message", of: "Call", variant: 2 });
-    let message = "message: this node's release does not know number 2 of `Call`: update it";
-    assert_eq!(unknown.to_string(), message);
+    assert_eq!(read::<NewRecord>(&encode(&old)).unwrap().state, NewState::Newer);
+    assert!(matches!(read::<Call>(&encode(&NewCall::Move(part("x")))), Err(DecodeError::Malformed { .. })));
 }
 
 #[test]
 fn calls_grow() {
-    let new = NewCall::Put { part: new_part("a", 1, None), last: 2, urgent: true };
-    assert_eq!(read(&encode(&new)), Ok((Call::Put { part: part("a"), last: 2 }, false)));
     let old = Call::Put { part: part("a"), last: 2 };
-    assert_eq!(read(&encode(&old)), Ok((NewCall::Put { part: new_part("a", 0, None), last: 2, urgent: false }, true)));
+    assert_eq!(read(&encode(&old)), Ok(NewCall::Put { part: new_part("a", 0, None), last: 2, urgent: false }));
 }
 
-/// The bytes that other releases expect.
+/// The bytes that stores have.
 #[test]
 fn golden_bytes() {
     let record = Record { id: 300, parts: vec![part("a")], state: State::Full { free: 7 }, last: 1 };
@@ -130,20 +112,20 @@ fn golden_bytes() {
     let wide = part(&"x".repeat(300));
     let bytes = encode(&(&wide, 7_u8));
     assert_eq!((&bytes[..5], bytes.len(), bytes[304]), (&[0xae, 2, 0xac, 2, b'x'][..], 305, 7));
-    assert_eq!(read(&bytes), Ok(((wide, 7_u8), true)));
+    assert_eq!(read(&bytes), Ok((wide, 7_u8)));
 }
 
 #[test]
 fn zeros_at_the_end_are_left_out_and_read_as_such() {
     let record = Record { id: 300, parts: vec![], state: State::Open, last: 0 };
     assert_eq!(encode(&record), [0xac, 2]);
-    assert_eq!(read(&[0xac, 2]), Ok((record, true)));
-    // An older reader does not see a new field that nobody uses.
+    assert_eq!(read(&[0xac, 2]), Ok(record));
+    // A new field that nobody uses changes no hash.
     let new = NewRecord { id: 1, parts: vec![new_part("a", 0, None)], state: NewState::Open, last: 1, notes: vec![] };
     let old = Record { id: 1, parts: vec![part("a")], state: State::Open, last: 1 };
-    assert_eq!((encode(&new), read(&encode(&new))), (encode(&old), Ok((old, true))));
+    assert_eq!((encode(&new), read(&encode(&new))), (encode(&old), Ok(old)));
     let all = ([0_u8; 32], 0.0_f64, false, part(""), None::<u8>, -0.0_f32);
-    assert_eq!(read(&encode(&all)), Ok((all, true)));
+    assert_eq!(read(&encode(&all)), Ok(all));
 }
 
 #[test]
@@ -162,15 +144,4 @@ fn what_is_cut_in_a_value_too_long_or_has_a_tail_is_refused() {
         decode::<Vec<u64>>("list", &[0xff, 0xff, 0xff, 0xff, 0x0f], 9),
         Err(DecodeError::Malformed { .. })
     ));
-}
-
-impl Text for Part {}
-impl Text for NewPart {}
-
-#[test]
-fn who_passes_a_text_on_keeps_what_only_newer_releases_know() {
-    let new = Verbatim::new(new_part("a", 5, Some(part("b"))));
-    let (old, _) = read::<(Verbatim<Part>, u8)>(&encode(&(&new, 3_u8))).unwrap();
-    assert_eq!((&*old.0, old.0.is_known(), old.1), (&part("a"), false, 3));
-    assert_eq!(read::<(Verbatim<NewPart>, u8)>(&encode(&old)).unwrap().0.0, new);
 }

@@ -1,7 +1,6 @@
-//! Values that keep the very bytes in which they were written: signatures cover those bytes, and who passes the value on
-//! loses nothing that only newer releases know.
+//! Values that keep the very bytes in which they were written, because signatures and hashes cover those bytes.
 
-use super::{DecodeError, bare, decode_known, encode_for};
+use super::{DecodeError, bare, decode, encode};
 use serde::de::Visitor;
 use serde::{Deserialize, Deserializer, Serialize, Serializer, de::DeserializeOwned};
 use std::fmt;
@@ -13,22 +12,22 @@ pub(super) const VERBATIM: &str = "$verbatim";
 
 /// A type of which [`Verbatim`] values are made.
 pub trait Text: Serialize + DeserializeOwned {
-    /// The bytes of a new value, for readers that know this revision of the messages.
+    /// The bytes of a new value.
     #[must_use]
-    fn write(&self, revision: u32) -> Vec<u8> {
-        encode_for(self, revision)
+    fn write(&self) -> Vec<u8> {
+        encode(self)
     }
     /// The bytes of a value that was part of a plain one, see [`super::bare`].
     #[must_use]
     fn write_bare(&self) -> Vec<u8> {
-        self.write(0)
+        self.write()
     }
-    /// Reads a value, and whether this release knows all of it.
+    /// Reads a value.
     ///
     /// # Errors
     /// [`DecodeError`].
-    fn read(bytes: &[u8]) -> Result<(Self, bool), DecodeError> {
-        decode_known(std::any::type_name::<Self>(), bytes, bytes.len())
+    fn read(bytes: &[u8]) -> Result<Self, DecodeError> {
+        decode(std::any::type_name::<Self>(), bytes, bytes.len())
     }
 }
 
@@ -37,19 +36,13 @@ pub trait Text: Serialize + DeserializeOwned {
 pub struct Verbatim<T> {
     value: T,
     bytes: Vec<u8>,
-    is_known: bool,
 }
 
 impl<T: Text> Verbatim<T> {
-    /// Writes a new value, for readers of all releases.
+    /// Writes a new value.
     #[must_use]
     pub fn new(value: T) -> Self {
-        Self::for_revision(value, 0)
-    }
-    /// Writes a new value, for readers that know this revision of the messages.
-    #[must_use]
-    pub fn for_revision(value: T, revision: u32) -> Self {
-        Self { bytes: value.write(revision), value, is_known: true }
+        Self { bytes: value.write(), value }
     }
 }
 
@@ -59,12 +52,7 @@ impl<T> Verbatim<T> {
     pub fn bytes(&self) -> &[u8] {
         &self.bytes
     }
-    /// Whether this release knows all that the value has.
-    #[must_use]
-    pub fn is_known(&self) -> bool {
-        self.is_known
-    }
-    /// The value as far as this release knows it.
+    /// The value without its bytes.
     #[must_use]
     pub fn into_inner(self) -> T {
         self.value
@@ -107,13 +95,13 @@ impl<'de, T: Text> Deserialize<'de> for Verbatim<T> {
                 f.write_str(std::any::type_name::<T>())
             }
             fn visit_bytes<E: serde::de::Error>(self, bytes: &[u8]) -> Result<Verbatim<T>, E> {
-                let (value, is_known) = T::read(bytes).map_err(E::custom)?;
-                Ok(Verbatim { value, bytes: bytes.to_vec(), is_known })
+                let value = T::read(bytes).map_err(E::custom)?;
+                Ok(Verbatim { value, bytes: bytes.to_vec() })
             }
             fn visit_newtype_struct<D: Deserializer<'de>>(self, d: D) -> Result<Verbatim<T>, D::Error> {
                 let is_new = d.is_human_readable();
                 let value = T::deserialize(d)?;
-                Ok(Verbatim { bytes: if is_new { value.write(0) } else { value.write_bare() }, value, is_known: true })
+                Ok(Verbatim { bytes: if is_new { value.write() } else { value.write_bare() }, value })
             }
         }
         d.deserialize_newtype_struct(VERBATIM, Of(PhantomData))
@@ -126,9 +114,9 @@ pub(crate) fn read_marked<T: DeserializeOwned>(
     what: &'static str,
     mark: &[u8],
     bytes: &[u8],
-) -> Result<(T, bool), DecodeError> {
+) -> Result<T, DecodeError> {
     match bytes.strip_prefix(mark) {
-        Some(new) => decode_known(what, new, new.len()),
-        None => bare::decode(what, bytes, bytes.len()).map(|value| (value, true)),
+        Some(new) => decode(what, new, new.len()),
+        None => bare::decode(what, bytes, bytes.len()),
     }
 }

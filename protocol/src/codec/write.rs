@@ -1,7 +1,6 @@
 //! Writes values; see the module above for the format.
 
 use super::{NEWER, bare};
-use crate::next_release;
 use postcard::Error;
 use postcard::ser_flavors::Flavor;
 use serde::Serialize;
@@ -37,19 +36,17 @@ pub(super) struct Writer {
     is_last: bool,
     /// Whether to write no lengths at all.
     bare: bool,
-    /// Whether to write as the next release would, see [`next_release`].
-    next: bool,
 }
 
 /// Place of a length that is not known yet; `None` where none is written.
 type Length = Option<usize>;
 
 impl Writer {
-    pub(super) fn new(next: bool) -> Self {
-        Self { postcard: postcard::Serializer { output: Bytes::default() }, is_last: true, bare: false, next }
+    pub(super) fn new() -> Self {
+        Self { postcard: postcard::Serializer { output: Bytes::default() }, is_last: true, bare: false }
     }
     pub(super) fn bare() -> Self {
-        Self { bare: true, ..Self::new(false) }
+        Self { bare: true, ..Self::new() }
     }
 
     pub(super) fn into_bytes(self) -> Vec<u8> {
@@ -96,8 +93,7 @@ impl Writer {
     }
 
     #[inline]
-    fn variant(&mut self, of: &'static str, number: u32, name: &'static str) -> Result<Length> {
-        let number = if self.next { next_release::number_of(of, name, number) } else { number };
+    fn variant(&mut self, number: u32, name: &'static str) -> Result<Length> {
         self.postcard.serialize_u32(if NEWER.contains(&name) { u32::MAX } else { number })?;
         Ok(self.begin())
     }
@@ -143,12 +139,7 @@ impl<'w> Parts<'w> {
     #[inline]
     fn close(self) -> Result<()> {
         if let Some(solid) = self.solid {
-            let bytes = &mut self.writer.postcard.output.0;
-            if self.writer.next {
-                bytes.extend_from_slice(next_release::FIELD);
-            } else {
-                bytes.truncate(solid);
-            }
+            self.writer.postcard.output.0.truncate(solid);
         }
         self.writer.end(self.length);
         Ok(())
@@ -198,19 +189,19 @@ impl<'w> ser::Serializer for &'w mut Writer {
     fn serialize_newtype_struct<T: Serialize + ?Sized>(self, _name: &'static str, value: &T) -> Result<()> {
         value.serialize(self)
     }
-    fn serialize_unit_variant(self, name: &'static str, number: u32, variant: &'static str) -> Result<()> {
-        let length = self.variant(name, number, variant)?;
+    fn serialize_unit_variant(self, _name: &'static str, number: u32, variant: &'static str) -> Result<()> {
+        let length = self.variant(number, variant)?;
         self.end(length);
         Ok(())
     }
     fn serialize_newtype_variant<T: Serialize + ?Sized>(
         self,
-        name: &'static str,
+        _name: &'static str,
         number: u32,
         variant: &'static str,
         value: &T,
     ) -> Result<()> {
-        let length = self.variant(name, number, variant)?;
+        let length = self.variant(number, variant)?;
         self.is_last = true;
         value.serialize(&mut *self)?;
         self.is_last = false;
@@ -233,12 +224,12 @@ impl<'w> ser::Serializer for &'w mut Writer {
     }
     fn serialize_tuple_variant(
         self,
-        name: &'static str,
+        _name: &'static str,
         number: u32,
         variant: &'static str,
         len: usize,
     ) -> Result<Parts<'w>> {
-        let length = self.variant(name, number, variant)?;
+        let length = self.variant(number, variant)?;
         Ok(Parts::fields(self, length, len))
     }
     fn serialize_struct(self, name: &'static str, len: usize) -> Result<Parts<'w>> {
@@ -254,7 +245,7 @@ impl<'w> ser::Serializer for &'w mut Writer {
         len: usize,
     ) -> Result<Parts<'w>> {
         let left = if self.bare { bare::fields(name, variant, len) } else { len };
-        let length = self.variant(name, number, variant)?;
+        let length = self.variant(number, variant)?;
         Ok(Parts::fields(self, length, left))
     }
 }

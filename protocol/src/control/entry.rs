@@ -2,20 +2,18 @@
 
 use super::{EvaluationCompleted, JobEnd, ModelFiles, Refusal, StepCommitted};
 use crate::checkpoint::CheckpointKind;
-use crate::codec::{DecodeError, Text, decode_known};
+use crate::codec::Text;
 use crate::deployment::{BundleId, OrderError, SignedOrder, Withdrawal};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
 use crate::manifest::Manifest;
 use crate::meeting::BranchMerge;
-use crate::next_release;
 use crate::pin::PinnedVersion;
 use crate::resume::ResumePoint;
 use crate::roster::{Credential, Roster, RosterError, SignedDecision};
 use crate::signed::Verifier;
 use crate::time::Timestamp;
-use crate::wire::WIRE_REVISION;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
@@ -54,6 +52,8 @@ pub enum ControlEntry {
         job: JobId,
         /// Whether its steps are done or someone stopped it.
         end: JobEnd,
+        /// The node at which somebody stopped it.
+        by: Option<NodeId>,
     },
     /// A deployer changes what the model's clients run.
     AgentOrdered(Box<SignedOrder>),
@@ -99,11 +99,12 @@ pub enum ControlEntry {
         /// When it did, on the leader's clock.
         at: Timestamp,
     },
-    /// An owner names others, or shuts somebody out.
+    /// An owner names others, or shuts somebody out. Leaders log it as [`ControlEntry::DecidedLate`], and did not before
+    /// release 0.7.0.
     Decided(Box<SignedDecision>),
-    /// An owner's decision before which invited nodes revoked invitations of their own. Only the leader logs it.
+    /// An owner's decision, which holds even if invited nodes have revoked invitations of their own since it was signed.
     DecidedLate(Box<SignedDecision>),
-    /// Later steps name their weights as files, which nodes of former releases can neither hold nor serve.
+    /// The later steps of a model of release 0.2.0 name their weights as files. Its first leader logs this.
     ModelUpgraded,
     /// A version is kept under a name, or no longer.
     VersionPinned {
@@ -133,55 +134,24 @@ pub enum ControlEntry {
         /// Why it is kept.
         kind: CheckpointKind,
     },
-    /// Says who has stopped a job. It follows [`ControlEntry::JobEnded`], which replicas of all releases apply.
+    /// Says who has stopped a job. Only logs of release 0.6.0 have it, behind the job's end.
     StopRecorded {
         /// The stopped job.
         job: JobId,
         /// The node at which somebody stopped it.
         by: NodeId,
     },
-    /// An entry that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
-impl Text for ControlEntry {
-    fn read(bytes: &[u8]) -> Result<(Self, bool), DecodeError> {
-        match decode_known("log entry", bytes, bytes.len()) {
-            // An unknown value inside a known entry: what the rest of the entry would mean without it is not known.
-            Err(DecodeError::Newer { .. }) => Ok((Self::Newer, false)),
-            read => read,
-        }
-    }
-}
+impl Text for ControlEntry {}
 
 impl ControlEntry {
-    /// The revision of the messages, [`crate::wire::WIRE_REVISION`], from which on replicas know this entry with all that
-    /// it has. A leader logs it once all voters know that revision.
-    #[must_use]
-    pub fn revision(&self) -> u32 {
-        match self {
-            Self::ModelMoved { .. } if next_release::is_on() => WIRE_REVISION + 1,
-            Self::DecidedLate(_) | Self::ModelUpgraded | Self::VersionPinned { .. } => 1,
-            Self::ModelCreated { fork: Some(_), .. } | Self::CheckpointKept { .. } | Self::StopRecorded { .. } => {
-                crate::wire::MEETING_REVISION
-            }
-            Self::ModelCreated { weights, .. } => weights.layout().revision(),
-            Self::JobSubmitted { spec, .. } => spec.revision(),
-            Self::JobFailed { .. } => crate::wire::AGENTS_REVISION,
-            Self::BranchMerged(_) | Self::SetAsideDeleted { .. } => crate::wire::MEETING_REVISION,
-            Self::StepCommitted(step) => step.revision(),
-            Self::EvaluationCompleted(evaluation) => evaluation.revision(),
-            _ => 0,
-        }
-    }
-
     /// The node that the entry names as its author, and that alone may propose it.
     #[must_use]
     pub fn author(&self) -> Option<NodeId> {
         match self {
             Self::JobSubmitted { spec, .. } => spec.submitted_by,
-            Self::StopRecorded { by, .. } => Some(*by),
+            Self::JobEnded { by, .. } => *by,
             Self::VersionPinned { pin: Some(pin), .. } => pin.pinned_by,
             _ => None,
         }

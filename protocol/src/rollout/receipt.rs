@@ -30,11 +30,11 @@ pub struct Receipt {
     pub signature: Signature,
     /// How the tokens were drawn. Nothing in rollouts of former releases.
     pub draw: Draw,
-    /// The behaviour logprobs at the temperature of `draw`. `None` at temperature 1, for a greedy completion, and if the
-    /// server or the gateway runs a release that does not know them: the tokens then train at temperature 1.
+    /// The behaviour logprobs at the temperature of `draw`. `None` at temperature 1, for a greedy completion, and in
+    /// rollouts of release 0.2.0, whose tokens train at temperature 1.
     pub tempered: Option<Box<TemperedLogprobs>>,
-    /// The behaviour logprobs under the turn's grammar. `None` without a grammar, and if the server or the gateway runs
-    /// release 0.4.0 or older: the tokens then train unmasked.
+    /// The behaviour logprobs under the turn's grammar. `None` without a grammar, and in rollouts of release 0.4.0 or
+    /// older, whose tokens train unmasked.
     pub masked: Option<Box<MaskedLogprobs>>,
     /// The server that sent the tokens, if it was lost before it signed and the client has signed in its place. Such
     /// tokens train only after the trainer has checked them, and earn the server no credit.
@@ -65,8 +65,8 @@ impl MaskedLogprobs {
     }
 }
 
-/// Behaviour logprobs at the sampling temperature. They have a signature of their own, because older releases drop them
-/// and must still be able to verify the rest of the receipt.
+/// Behaviour logprobs at the sampling temperature. They have a signature of their own, because stored receipts
+/// lack them.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct TemperedLogprobs {
     /// For each token that the receipt covers, the natural logarithm of its probability with the logits divided by the
@@ -98,8 +98,8 @@ impl Receipt {
         Self { signature, draw, tempered: None, masked: None, vouched_for: None }
     }
 
-    /// Signs as the `client` that got these tokens from `server`. The signature has its own domain, so that a leader of
-    /// an older release refuses the tokens instead of training on them unchecked.
+    /// Signs as the `client` that got these tokens from `server`. The signature has its own domain, so that it
+    /// cannot pass for a server's.
     #[must_use]
     pub fn vouch(client: &dyn Signer, server: NodeId, episode: EpisodeId, draw: Draw, sampled: &Sampled<'_>) -> Self {
         let signature = Signature::new(client, Domain::VouchedTokens, &sampled.body(episode, &draw));

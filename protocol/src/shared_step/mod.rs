@@ -85,7 +85,7 @@ pub enum NoPart {
     Starting,
     /// It could not have computed and sent a part before the others finished.
     TooSlow,
-    /// Its release does not know shared steps.
+    /// Its release did not know shared steps. Only steps from before release 0.7.0 have this.
     OlderRelease,
     /// It runs with `--no-shared-steps`.
     OptedOut,
@@ -106,7 +106,7 @@ impl std::fmt::Display for NoPart {
             Self::NotNeeded => "its help is not needed",
             Self::Starting => "its trainer or the newest adapters were not ready in time",
             Self::TooSlow => "it could not compute and send a part before the others finish",
-            Self::OlderRelease => "it runs an older release",
+            Self::OlderRelease => "it ran an older release",
             Self::OptedOut => "it runs with --no-shared-steps",
             Self::CannotTrain => "its device cannot train this job",
             Self::Failed => "it failed in a recent step, and will be asked again",
@@ -126,7 +126,7 @@ pub enum Unshared {
     Minibatches,
     /// The leader runs with `--no-shared-steps`.
     OptedOut,
-    /// Completions could not leave a server that trains, or the model is stored in an older layout.
+    /// A server or the model was of an older release. Only steps from before release 0.7.0 have this.
     OlderNodes,
     /// Sending parts and sums would take longer than it saves.
     ShortSteps,
@@ -141,7 +141,7 @@ impl std::fmt::Display for Unshared {
             Self::FullFineTuning => "only jobs with LoRA adapters share their steps",
             Self::Minibatches => "a step with several minibatches cannot be shared",
             Self::OptedOut => "the leader runs with --no-shared-steps",
-            Self::OlderNodes => "a server runs release 0.3.0 or older, or the model has not been upgraded",
+            Self::OlderNodes => "a server or the model was of an older release",
             Self::ShortSteps => "a step takes less than a second, so sharing it would gain nothing",
             Self::Newer => "only newer releases know why",
         })

@@ -61,11 +61,6 @@ impl EqualRewardsCause {
         }
     }
 
-    /// Whether it lies in the policy and not in a setting. Release 0.4.0 knows no such cause.
-    pub(super) fn is_of_policy(self) -> bool {
-        matches!(self, Self::AllSolved | Self::NeverSolved | Self::NoExploration | Self::SolvedOrNever)
-    }
-
     fn of_group(group: &[&Rollout], context_len: usize) -> Option<Self> {
         let [first, _, ..] = group else { return None };
         if group.iter().all(|r| !r.turns.is_empty() && r.turns.iter().all(|turn| turn.temperature < GREEDY_BELOW)) {

@@ -22,15 +22,8 @@ pub enum Exclusion {
     Truncation,
     /// The call sets a penalty or a logit bias.
     Penalty,
-    /// The call has a grammar, and a voter runs release 0.4.0 or older, or the client does not know its release.
-    OutdatedVoter,
-    /// The call has a grammar, and all volunteers run release 0.4.0 or older.
-    OutdatedVolunteers,
     /// The call has an image, and no volunteer's engine takes images.
     Images,
-    /// A reason that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
 impl Exclusion {
@@ -57,10 +50,7 @@ impl Exclusion {
             Self::LowTemperature => "with a temperature below 0.5",
             Self::Truncation => "with top_p, top_k or min_p",
             Self::Penalty => "with a penalty or a logit bias",
-            Self::OutdatedVoter => "with a grammar while a voter runs an older or unknown release",
-            Self::OutdatedVolunteers => "with a grammar while the volunteers need an update",
             Self::Images => "with images, which no volunteer's engine takes",
-            Self::Newer => "for a reason that only newer releases know",
         }
     }
 }

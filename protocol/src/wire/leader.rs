@@ -49,7 +49,7 @@ pub enum Ask {
         /// The proposed entry; every replica checks its signature, if it has one.
         entry: Box<Verbatim<ControlEntry>>,
         /// The log's length when a command that may be repeated began, or 0. If the log has had the entry since then, it
-        /// does not get it again. Leaders of release 0.5.0 ignore this.
+        /// does not get it again.
         since: u64,
     },
     /// Take part in this branch of the model's group; a node in a lesser branch leaves that once both have met.
@@ -101,14 +101,14 @@ pub enum JobAsk {
         want: u32,
         /// Size that the caller's block should have: episodes leased and not begun.
         ahead: u32,
-        /// Size that the block has: this many of `running` have not begun.
-        stocked: u32,
-        /// Leases to renew. A leader that did not give them takes them over where it can, if a former one signed them.
+        /// The leases of the block, which are renewed too.
+        block: Vec<SignedLease>,
+        /// The leases of running episodes, to renew. A leader that did not give them takes them over where it can, if a
+        /// former one signed them.
         running: Vec<SignedLease>,
         /// Whether the new episodes are to run deployed agents. Then there are none while no agent is deployed.
         deployed: bool,
-        /// The caller's `--time-limit` in seconds, or 0 if it starts no agents. A caller that sends this lists its block
-        /// last in `running`, and so reports a running agent for each other lease. Release 0.4.0 does not send it.
+        /// The caller's `--time-limit` in seconds, or 0 if it starts no agents.
         time_limit_s: Option<u32>,
     },
     /// Give me one episode whose task I bring.
@@ -207,9 +207,6 @@ pub enum WaitReason {
     EvaluationOfInvited,
     /// The job trains on transcripts, and has no episodes.
     Supervised,
-    /// A reason that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
 /// State of one member of a group that may have lost its quorum for good.

@@ -46,7 +46,7 @@ pub struct ModelAnnouncement {
     /// Whether the group sends no heartbeats until it is needed. `leader` is then the last one that it had.
     #[serde(default)]
     pub quiet: bool,
-    /// The number of entries that the sender's log has had; 0 from release 0.5.0.
+    /// The number of entries that the sender's log has had.
     #[serde(default)]
     pub log_len: u64,
 }
@@ -90,21 +90,21 @@ pub enum ModelsCall {
     Unreached,
     /// A decision for the [interim roster](crate::roster::InterimRoster) of a mesh without a model.
     Decided(Box<SignedDecision>),
-    /// Which tokens have I given to the steps of a model? Release 0.4.0 does not know this call.
+    /// Which tokens have I given to the steps of a model?
     Credit {
         /// The model whose steps are meant.
         model: ModelName,
         /// The last version whose step the caller has counted.
         after: PolicyVersion,
     },
-    /// A question about a model's episodes. Release 0.5.0 does not know this call.
+    /// A question about a model's episodes.
     Episodes {
         /// The model whose episodes are meant.
         model: ModelName,
         /// The question.
         call: EpisodesCall,
     },
-    /// Which jobs has this model had? It may have been dropped. Release 0.5.0 knows none of the calls from here on.
+    /// Which jobs has this model had? It may have been dropped.
     Jobs(ModelName),
     /// What is kept of the training that made a version?
     ResumePoint {
@@ -173,7 +173,7 @@ pub struct Unreached {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum DialFailure {
-    /// A cause without a name here, or one that an older release reported.
+    /// A cause without a name here.
     #[default]
     Other,
     /// Nothing listens at the address.
@@ -192,7 +192,4 @@ pub enum DialFailure {
     Certificate,
     /// The tunnel at the address answered with something other than a WebSocket.
     Tunnel,
-    /// A cause that only newer releases know.
-    #[serde(other)]
-    Newer,
 }

@@ -234,8 +234,5 @@ fn an_evaluation_has_the_completion_lengths_and_metrics_of_its_sampled_episodes_
         let done = l.finished_evaluation().unwrap();
         let s = done.scores["a"].rollout_stats.as_ref().unwrap();
         assert_eq!((s.completions, s.completion_length_mean, s.truncated_fraction, s.metrics["format_ok"]), want);
-        assert_eq!(done.revision(), 3);
-        let older = done.for_older_voters();
-        assert_eq!((older.revision(), older.for_older_voters().revision()), (1, 0));
     }
 }

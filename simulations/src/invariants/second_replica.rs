@@ -9,7 +9,7 @@ use std::time::Duration;
 /// The time within which every node learns that another one has come, or has room again.
 const NOTICED: Duration = Duration::from_secs(15);
 /// The faults that leave all links and disks working.
-const HARMLESS: [&str; 8] = ["crash", "stop", "churn", "release", "mass_leave", "join", "slow_device", "clock_jump"];
+const HARMLESS: [&str; 7] = ["crash", "stop", "churn", "mass_leave", "join", "slow_device", "clock_jump"];
 
 /// A committed step's weights have a second replica whenever a node could hold one. The promise is broken if a step
 /// names a replica whose disk lacks the weights, or if it names only the leader although

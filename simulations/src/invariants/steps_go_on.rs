@@ -77,7 +77,6 @@ fn is_well(scenario: &Scenario) -> bool {
                 | FaultKind::Crash { .. }
                 | FaultKind::Stop { .. }
                 | FaultKind::Suspend { .. }
-                | FaultKind::Release { .. }
                 | FaultKind::MassLeave { .. }
                 | FaultKind::Join { .. }
         )

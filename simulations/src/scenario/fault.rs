@@ -81,12 +81,6 @@ pub enum FaultKind {
         /// Time until the node is back; `None`: never.
         away: Option<Duration>,
     },
-    /// The nodes are updated, or go back: they end, and run another release two seconds later.
-    Release {
-        nodes: Vec<Select>,
-        /// Whether they play the next release from then on; see `starling_protocol::next_release`.
-        next: bool,
-    },
     /// Nodes leave and come back again and again, each on its own schedule.
     Churn {
         nodes: Vec<Select>,
@@ -166,7 +160,6 @@ impl FaultKind {
             Self::Isolate { .. } => "isolate",
             Self::Degrade { .. } => "degrade",
             Self::Crash { .. } => "crash",
-            Self::Release { .. } => "release",
             Self::Churn { .. } => "churn",
             Self::MassLeave { .. } => "mass_leave",
             Self::Join { .. } => "join",

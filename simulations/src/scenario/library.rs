@@ -19,7 +19,6 @@ pub const ALL: &[(&str, &str)] = &[
     ("bridge", include_str!("../../scenarios/bridge.toml")),
     ("flapping", include_str!("../../scenarios/flapping.toml")),
     ("rolling-crashes", include_str!("../../scenarios/rolling-crashes.toml")),
-    ("releases", include_str!("../../scenarios/releases.toml")),
     ("blackout", include_str!("../../scenarios/blackout.toml")),
     ("volunteers", include_str!("../../scenarios/volunteers.toml")),
     ("mass-leave", include_str!("../../scenarios/mass-leave.toml")),

@@ -284,11 +284,9 @@ impl Agent {
             episode: part.assignment.episode,
             call: u32::try_from(part.tree.turns()).unwrap_or(u32::MAX),
             lease: part.assignment.signed_lease().map(Box::new),
-            wants_progress: false,
             oldest_version: Default::default(),
             can_move: false,
             priority: 0,
-            tie_break: 0,
             images: plan.images.clone(),
             is_buffered: !part.assignment.seed.is_multiple_of(3),
         };

@@ -46,8 +46,6 @@ pub(crate) struct SimNode {
     /// The peers that were live at its clean stops. A real node keeps them in its data directory, and dials them all.
     pub(crate) remembered: BTreeSet<NodeId>,
     device: Device,
-    /// Whether its next process plays the next release.
-    pub(crate) plays_next_release: bool,
     /// Number of identities so far: a node's key lies on its disk and is lost with it.
     lives: u32,
     runs: u64,
@@ -119,7 +117,6 @@ impl SimNode {
             lies: Vec::new(),
             remembered: BTreeSet::new(),
             device,
-            plays_next_release: false,
             lives: 1,
             runs: 0,
             running: None,
@@ -188,9 +185,6 @@ impl SimNode {
         let seed = mix(around.seed, u64::from(self.ix.0), self.runs);
         let scope = NodeScope::new(seed);
         scope.delay_blocking(self.disk_delay);
-        if self.plays_next_release {
-            scope.play_next_release();
-        }
         let key = SimKey(self.id);
         let store: SharedStore = self.disk.clone();
         let transport = around.network.transport(self.id);

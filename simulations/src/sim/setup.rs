@@ -8,7 +8,6 @@ use starling_core::NodeCore;
 use starling_protocol::ModelName;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec, Sampling, TaskSetSpec, TrainerSpec};
-use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::role::{RoleSpec, Roles};
 use starling_protocol::roster::Strangers;
@@ -78,7 +77,7 @@ async fn create(
     let mut writer = core.blobs().writer();
     writer.begin(WEIGHTS_FILE, weights.len() as u64)?;
     writer.append(weights)?;
-    let weights = core.blobs().finish(writer, Layout::Files).await?;
+    let weights = core.blobs().finish(writer).await?;
     Ok(core.create_model(model, weights, files).await?)
 }
 

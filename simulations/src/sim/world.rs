@@ -37,8 +37,6 @@ const TRUSTED: usize = 16;
 const NOTICED_WITHIN: Duration = Duration::from_secs(20);
 /// How often the liveness phase checks for convergence.
 const LOOK: Duration = Duration::from_millis(250);
-/// Time that a node takes to be updated.
-const UPDATE: Duration = Duration::from_secs(2);
 
 /// An action of the run on its nodes.
 #[derive(Clone, Debug)]
@@ -523,13 +521,6 @@ impl World {
                     self.undetected_since = Some(Instant::now());
                     self.after(LOOK, Action::Look);
                 }
-            }
-            FaultKind::Release { nodes, next } => {
-                let nodes = self.nodes_of(nodes);
-                self.record_fault(i, vec![nodes.clone()]);
-                self.crash(&nodes, false, Lost::Nothing);
-                nodes.iter().for_each(|node| self.nodes[node.0 as usize].plays_next_release = *next);
-                self.bring_back(&nodes, Some(UPDATE));
             }
             FaultKind::MassLeave { nodes, share, away } => {
                 let nodes = self.nodes_of(nodes).into_iter().filter(|n| self.nodes[n.0 as usize].is_up()).collect();

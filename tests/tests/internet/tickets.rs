@@ -182,32 +182,3 @@ async fn a_server_that_submits_before_it_reaches_its_inviter_is_admitted() -> an
     mesh.passed();
     Ok(())
 }
-
-#[tokio::test]
-#[ignore = "needs STARLING_TEST_PREVIOUS, the program of release 0.5.0: the acceptance part `previous_release` runs it"]
-async fn previous_release_and_this_one_join_with_each_other_s_tickets() -> anyhow::Result<()> {
-    let previous = [std::env::var("STARLING_TEST_PREVIOUS").context("STARLING_TEST_PREVIOUS")?.into()];
-    let tunnel = ["--listen", "/ip4/127.0.0.1/tcp/4002/ws", "--external", "https://1.2.3.1"];
-    let mut mesh = internet("releases", 2, &[Router::KeepsPorts; 2])?.with_arguments(&tunnel);
-    mesh.add("new-witness", Role::Witness).await?;
-    mesh = mesh.with_arguments(&[]);
-    let new = mesh.add("new-server", Role::Server).await?;
-    mesh.meet().await?;
-    let ticket = ticket_of(&mesh, new, &[]).await?;
-    ensure!(format!("{:?}", Ticket::parse(&ticket)?.nodes[1]).contains("/tls/ws"), "it has all that is new");
-    mesh = mesh.with_program(&previous);
-    let old = mesh.add_with_ticket("old-server", Role::Server, Some(ticket)).await?;
-    mesh.meet().await?;
-    train(&mesh, new, "").await?;
-    let ticket = until("the old server invites", JOIN_LIMIT, async || {
-        let given = mesh[old].admin("/ticket").await.map_err(|e| format!("{e:#}"))?;
-        let is_ready = given["warning"].is_null() && given["may_invite"] == true;
-        given["ticket"].as_str().filter(|_| is_ready).map(str::to_owned).ok_or_else(|| given.to_string())
-    })
-    .await?;
-    mesh = mesh.with_program(&[]);
-    newcomer_trains(&mut mesh, ticket).await?;
-    mesh.caught_up(old, mesh.version().await, STEPS_LIMIT).await?;
-    mesh.passed();
-    Ok(())
-}

@@ -42,7 +42,7 @@ pub struct ExportedEpisode {
     pub columns: EpisodeColumns,
     /// The messages of each timeline, decoded from its tokens for display.
     pub conversations: Vec<Vec<starling_gateway::text::TranscriptMessage>>,
-    /// The rows for fine-tuning. A node of release 0.5.0 sends none.
+    /// The rows for fine-tuning.
     #[serde(default)]
     pub rows: Vec<starling_gateway::export::ExportedRow>,
 }

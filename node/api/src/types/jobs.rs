@@ -295,7 +295,10 @@ pub struct Submission {
     /// The file names no learning rate, so the node, which knows the model, chooses it.
     #[serde(default)]
     pub chooses_learning_rate: bool,
-    /// The `staleness_max` that replaces the spec's if the model has several invited servers, all of release 0.5.0 or newer.
+    /// The file names no targets for its adapters, so the node, which knows the model's layers, chooses them.
+    #[serde(default)]
+    pub chooses_lora_targets: bool,
+    /// The `staleness_max` that replaces the spec's if the model has several invited servers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub pool_staleness_max: Option<u32>,
     /// A supervised job that runs before this one.
@@ -341,6 +344,7 @@ impl Submission {
             files: Vec::new(),
             only_existing: false,
             chooses_learning_rate: false,
+            chooses_lora_targets: false,
             pool_staleness_max: None,
             warm_start: None,
             teacher: None,

@@ -266,9 +266,6 @@ pub enum ModelChange {
     Drop,
     /// Moves the model to these servers, given by their ids or prefixes of them. An empty list means all servers.
     Move(Vec<String>),
-    /// Has a model of a former release keep its weights as this release does. Nodes of former releases can no longer
-    /// serve or train it, and there is no way back.
-    Upgrade,
     /// Creates a model from a version of this one.
     Copy {
         /// A committed version or a pin. Default: the newest.

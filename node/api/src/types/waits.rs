@@ -67,7 +67,6 @@ pub enum Reason {
     /// A judge of the job cannot be reached, or fails group after group.
     JudgeFails,
     /// A reason that has no name here.
-    #[serde(other)]
     Other,
 }
 
@@ -136,7 +135,6 @@ impl From<Blocker> for Reason {
             Blocker::SoundAgents => Self::AgentsFail,
             Blocker::Clients => Self::NoClient,
             Blocker::Judges => Self::JudgeFails,
-            Blocker::Newer => Self::Other,
         }
     }
 }

@@ -13,7 +13,7 @@ use starling_fixtures::scratch_dir;
 
 use super::*;
 use crate::examples::{tiny_config, tiny_configs};
-use crate::import::{Import, ImportLayout};
+use crate::import::Import;
 use crate::tensor_files::{TensorFiles, named_files};
 use crate::testing::{Loaded, Weights, load, varied_weights};
 
@@ -236,7 +236,7 @@ fn an_import_keeps_the_precision_of_tensors_that_are_not_quantized() {
         let loaded = scratch.load(&p.bytes()).unwrap().weights;
         let import = Import::inspect(&scratch.0.join("model.gguf")).unwrap();
         let mut sink = BTreeMap::new();
-        import.write(ImportLayout::Original, &mut sink, &0.into()).unwrap();
+        import.write(&mut sink, &0.into()).unwrap();
         let stored = TensorFiles::open(&named_files(sink)).unwrap();
         for (name, t) in loaded.iter() {
             let tensor = stored.get(name).unwrap();
@@ -246,7 +246,7 @@ fn an_import_keeps_the_precision_of_tensors_that_are_not_quantized() {
         let by_candle = p.tensors["token_embd.weight"].dequantize(&Device::Cpu).unwrap().flatten_all().unwrap();
         let embeddings = stored.get("model.embed_tokens.weight").unwrap();
         assert_eq!(embeddings.to_f32().unwrap(), by_candle.to_vec1::<f32>().unwrap());
-        let config = import.small_files(ImportLayout::Original).remove("config.json").unwrap();
+        let config = import.small_files().remove("config.json").unwrap();
         assert_eq!(String::from_utf8(config).unwrap(), cfg.to_json().replace("float32", label));
     }
 }

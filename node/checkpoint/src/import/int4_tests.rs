@@ -17,10 +17,10 @@ fn both_formats_expand_to_the_same_weights_and_convert_without_a_loss() {
     for cfg in tiny_configs().into_iter().filter(|cfg| cfg.rope_scaling.is_none()) {
         let folder = Folder::new("int4-formats", &cfg, &sharded(&varied_weights(&cfg, 1), Dtype::BF16, 2));
         let import = folder.inspect().into_int4().unwrap();
-        let error = import.write(ImportLayout::Original, &mut Files::new(), &AtomicU64::new(0)).unwrap().unwrap();
+        let error = import.write(&mut Files::new(), &AtomicU64::new(0)).unwrap().unwrap();
         // Uniform weights on 16 levels. `down_proj` has 48 inputs, and stays as it is.
         assert!(error.rounded == 12 && (0.06..0.07).contains(&error.relative()), "{error}");
-        let (files, config) = (written(&import, ImportLayout::Original).unwrap(), &import.config_json);
+        let (files, config) = (written(&import).unwrap(), &import.config_json);
         let (stored, expected, mut gguf) = (named_files(files.clone()), values(&files), Vec::new());
         let file = GgufFile::of_model(&GgufFamily::of(config).unwrap(), &stored, None, GgufPrecision::Own).unwrap();
         file.write(&mut gguf).unwrap();
@@ -29,7 +29,7 @@ fn both_formats_expand_to_the_same_weights_and_convert_without_a_loss() {
         let read = || Import::inspect(&folder.0.join("model.gguf")).unwrap();
         assert!(!read().is_int4());
         for import in [read(), read().into_int4().unwrap()] {
-            assert!(values(&written(&import, ImportLayout::Original).unwrap()) == expected, "{cfg:?}");
+            assert!(values(&written(&import).unwrap()) == expected, "{cfg:?}");
         }
         let (conversion, mut expanded) = (Conversion::new(&stored, None, Precision::F32).unwrap(), Files::new());
         conversion.write(&mut expanded).unwrap();
@@ -79,7 +79,7 @@ fn a_calibrated_checkpoint_keeps_its_numbers_and_its_choice_of_layers() {
         Import::inspect(&folder.0)
     };
     let import = with("/config_groups/group_0/weights/group_size", json!(64)).unwrap();
-    let found = &values(&written(&import, ImportLayout::Original).unwrap())[name];
+    let found = &values(&written(&import).unwrap())[name];
     assert!(found.iter().copied().eq((0..rows * 128).map(|i| (f32::from(code(i)) - 8.0) * scale(i / 64))));
     let config: Value = serde_json::from_slice(&import.config_json).unwrap();
     assert_eq!(config[int4::KEY], int4::section([("model.layers.0.mlp.down_proj.weight", &[2, 32][..])]));

@@ -25,16 +25,6 @@ use quantizing::Quantizing;
 use shards::Shards;
 use source::SourceTensor;
 
-/// The form in which a model is stored.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ImportLayout {
-    /// A folder's shards, index and `config.json` as they came. A GGUF becomes one file, in which tensors in F32, F16
-    /// and BF16 keep their type and quantized ones are F32. A 4-bit base becomes one file.
-    Original,
-    /// One file in F32 and a rewritten `config.json`, byte for byte as release 0.2.0 stores them.
-    SingleF32,
-}
-
 /// A model of an architecture that the built-in engine knows.
 #[derive(Debug)]
 pub(crate) struct KnownModel {
@@ -111,7 +101,7 @@ impl Import {
         if is_int4 { import.into_int4() } else { Ok(import) }
     }
 
-    /// The import as a 4-bit base, which has only [`ImportLayout::Original`].
+    /// The import as a 4-bit base.
     ///
     /// # Errors
     /// `Field` for a mixture of experts, or a model without any layer that would be quantized.
@@ -146,7 +136,7 @@ impl Import {
     /// As [`Import::inspect`].
     pub fn read_small_files(path: &Path) -> Result<BTreeMap<String, Vec<u8>>, CheckpointError> {
         if path.is_file() {
-            return Ok(Self::inspect(path)?.small_files(ImportLayout::Original));
+            return Ok(Self::inspect(path)?.small_files());
         }
         let mut files = companions::read(path)?;
         files.insert("config.json".to_owned(), folder::read_json(&path.join("config.json"))?);
@@ -156,7 +146,7 @@ impl Import {
     /// The configuration with which the built-in engine computes the model.
     ///
     /// # Errors
-    /// If it does not know the architecture. The model can be stored in [`ImportLayout::Original`] all the same.
+    /// If it does not know the architecture. The model can be stored all the same.
     pub fn config(&self) -> Result<&LlamaConfig, UnknownArchitecture> {
         self.known().map(|model| &model.config)
     }
@@ -180,7 +170,7 @@ impl Import {
         self.specs().into_iter().map(TensorSpec::count).sum()
     }
 
-    /// The type that most values have in [`ImportLayout::Original`]: F32, F16 or BF16.
+    /// The type that most values are stored in: F32, F16 or BF16.
     #[must_use]
     pub fn dtype(&self) -> Dtype {
         if self.is_int4 { main_dtype(self.quantizing().unquantized()) } else { main_dtype(self.specs()) }
@@ -188,27 +178,24 @@ impl Import {
 
     /// `config.json`, the tokenizer and the other files that [`Import::write`] does not write.
     #[must_use]
-    pub fn small_files(&self, layout: ImportLayout) -> BTreeMap<String, Vec<u8>> {
-        let config = match (layout, self.config()) {
-            (ImportLayout::SingleF32, Ok(config)) => config.to_json().into_bytes(),
-            _ => self.config_json.clone(),
-        };
-        self.companions.clone().into_iter().chain([("config.json".to_owned(), config)]).collect()
+    pub fn small_files(&self) -> BTreeMap<String, Vec<u8>> {
+        self.companions.clone().into_iter().chain([("config.json".to_owned(), self.config_json.clone())]).collect()
     }
 
     /// The bytes that [`Import::write`] writes.
     ///
     /// # Errors
-    /// For [`ImportLayout::SingleF32`], which needs a known architecture.
-    pub fn len_bytes(&self, layout: ImportLayout) -> Result<u64, UnknownArchitecture> {
-        match (layout, &self.shards) {
-            (ImportLayout::Original, _) if self.is_int4 => Ok(self.quantizing().writer().len_bytes()),
-            (ImportLayout::Original, Some(shards)) => Ok(shards.len_bytes()),
-            _ => Ok(self.known()?.writer(layout).len_bytes()),
+    /// For a GGUF of an unknown architecture.
+    pub fn len_bytes(&self) -> Result<u64, UnknownArchitecture> {
+        match &self.shards {
+            _ if self.is_int4 => Ok(self.quantizing().writer().len_bytes()),
+            Some(shards) => Ok(shards.len_bytes()),
+            None => Ok(self.known()?.writer().len_bytes()),
         }
     }
 
-    /// Writes the safetensors files and their index, and adds to `written` the bytes that are done. A 4-bit base
+    /// Writes the safetensors files and their index, and adds to `written` the bytes that are done. A folder's shards
+    /// stay as they came. A GGUF becomes one file, in which quantized tensors are F32. A 4-bit base becomes one file, and
     /// returns what its rounding has cost.
     ///
     /// # Errors
@@ -216,18 +203,17 @@ impl Import {
     /// `Architecture` as [`Import::len_bytes`]. What the sink got by then must be discarded.
     pub fn write(
         &self,
-        layout: ImportLayout,
         sink: &mut dyn FileSink,
         written: &AtomicU64,
     ) -> Result<Option<QuantizationError>, CheckpointError> {
-        if self.is_int4 && layout == ImportLayout::Original {
+        if self.is_int4 {
             return self.quantizing().write(sink, written).map(Some);
         }
-        if let (ImportLayout::Original, Some(shards)) = (layout, &self.shards) {
+        if let Some(shards) = &self.shards {
             return shards.copy(sink, written).map(|()| None);
         }
         let model = self.known()?;
-        let writer = model.writer(layout);
+        let writer = model.writer();
         written.fetch_add(writer.len_bytes() - writer.data_bytes(), Ordering::Relaxed);
         writer.write(sink, SINGLE_FILE, |index, out| {
             for block in model.tensors[index].value_blocks() {
@@ -259,11 +245,13 @@ impl Import {
 
 impl KnownModel {
     /// One file with the tensors under their Hugging Face names.
-    fn writer(&self, layout: ImportLayout) -> SafetensorsWriter {
-        let specs = self.config.tensor_shapes().into_iter().zip(&self.tensors).map(|((name, shape), tensor)| {
-            let dtype = if layout == ImportLayout::SingleF32 { Dtype::F32 } else { tensor.spec.dtype };
-            TensorSpec { name, dtype, shape }
-        });
+    fn writer(&self) -> SafetensorsWriter {
+        let specs = self
+            .config
+            .tensor_shapes()
+            .into_iter()
+            .zip(&self.tensors)
+            .map(|((name, shape), tensor)| TensorSpec { name, dtype: tensor.spec.dtype, shape });
         SafetensorsWriter::new(specs, PYTORCH_METADATA)
     }
 }

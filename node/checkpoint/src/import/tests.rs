@@ -1,8 +1,7 @@
-//! Folders through both phases of an import, in both layouts.
+//! Folders through both phases of an import.
 
 use std::path::PathBuf;
 
-use candle_core::DType;
 use serde_json::{Value, json};
 use starling_fixtures::scratch_dir;
 
@@ -45,16 +44,16 @@ impl Drop for Folder {
     }
 }
 
-fn written(import: &Import, layout: ImportLayout) -> Result<Files, CheckpointError> {
+fn written(import: &Import) -> Result<Files, CheckpointError> {
     let (mut sink, count) = (Files::new(), AtomicU64::new(0));
-    import.write(layout, &mut sink, &count)?;
+    import.write(&mut sink, &count)?;
     let len_bytes = sink.values().map(Vec::len).sum::<usize>() as u64;
-    assert_eq!((import.len_bytes(layout), count.into_inner()), (Ok(len_bytes), len_bytes));
+    assert_eq!((import.len_bytes(), count.into_inner()), (Ok(len_bytes), len_bytes));
     Ok(sink)
 }
 
 #[test]
-fn shards_stay_as_they_came_or_become_the_single_file_of_former_releases() {
+fn shards_stay_as_they_came() {
     // The last one has embeddings of more than one block.
     for cfg in tiny_configs().into_iter().chain([LlamaConfig { vocab_size: 40_000, ..tiny_config() }]) {
         let weights = varied_weights(&cfg, 3);
@@ -63,14 +62,8 @@ fn shards_stay_as_they_came_or_become_the_single_file_of_former_releases() {
         let import = folder.inspect();
         assert_eq!((import.config(), import.parameter_count()), (Ok(&cfg), cfg.parameter_count()));
         assert_eq!(import.dtype(), Dtype::BF16);
-        assert!(written(&import, ImportLayout::Original).unwrap() == files);
-        let config = |layout| import.small_files(layout).remove("config.json").unwrap();
-        assert_eq!(config(ImportLayout::Original), std::fs::read(folder.0.join("config.json")).unwrap());
-
-        let round = |t: &Tensor| t.to_dtype(DType::BF16).unwrap().to_dtype(DType::F32).unwrap();
-        let whole = Weights(weights.iter().map(|(name, t)| (name.to_owned(), round(t))).collect()).to_safetensors();
-        assert!(written(&import, ImportLayout::SingleF32).unwrap() == Files::from([(SINGLE_FILE.into(), whole)]));
-        assert_eq!(config(ImportLayout::SingleF32), cfg.to_json().as_bytes());
+        assert!(written(&import).unwrap() == files);
+        assert_eq!(import.small_files()["config.json"], std::fs::read(folder.0.join("config.json")).unwrap());
     }
 }
 
@@ -90,16 +83,15 @@ fn an_unknown_architecture_is_copied_after_its_headers_are_checked() {
     folder.write("config.json", br#"{"model_type": "qwen3_moe"}"#);
     let import = folder.inspect();
     let unknown = UnknownArchitecture { model_type: "qwen3_moe".into() };
-    assert_eq!((import.config(), import.parameter_count()), (Err(unknown.clone()), 30));
-    assert_eq!(written(&import, ImportLayout::Original).unwrap(), files);
-    assert_eq!(import.len_bytes(ImportLayout::SingleF32), Err(unknown));
+    assert_eq!((import.config(), import.parameter_count()), (Err(unknown), 30));
+    assert_eq!(written(&import).unwrap(), files);
     folder.write(SINGLE_FILE, files[SINGLE_FILE].split_last().unwrap().1);
     let e = Import::inspect(&folder.0).unwrap_err();
     assert!(matches!(e, CheckpointError::SafetensorsFile { ref path, .. } if path.ends_with(SINGLE_FILE)), "{e}");
 }
 
 #[test]
-fn nan_and_infinity_are_refused_in_every_type_and_layout() {
+fn nan_and_infinity_are_refused_in_every_type() {
     let (cfg, want) = (tiny_config(), "model.layers.1.mlp.up_proj.weight");
     for dtype in [Dtype::F32, Dtype::F16, Dtype::BF16] {
         for factor in [f64::NAN, f64::INFINITY] {
@@ -108,10 +100,8 @@ fn nan_and_infinity_are_refused_in_every_type_and_layout() {
                 .iter()
                 .map(|(name, t)| (name.to_owned(), if name == want { (t * factor).unwrap() } else { t.clone() }));
             let folder = Folder::new("import-nan", &cfg, &sharded(&Weights(scaled.collect()), dtype, 2));
-            for layout in [ImportLayout::Original, ImportLayout::SingleF32] {
-                let e = written(&folder.inspect(), layout).unwrap_err();
-                assert!(matches!(e, CheckpointError::NonFinite { ref name } if name == want), "{e}");
-            }
+            let e = written(&folder.inspect()).unwrap_err();
+            assert!(matches!(e, CheckpointError::NonFinite { ref name } if name == want), "{e}");
         }
     }
 }
@@ -126,10 +116,8 @@ fn a_file_that_changes_or_shrinks_after_the_inspection_is_refused() {
         let folder = Folder::new("import-changed", &cfg, &files);
         let import = folder.inspect();
         change(&std::fs::File::options().write(true).open(folder.0.join(SINGLE_FILE)).unwrap());
-        for layout in [ImportLayout::Original, ImportLayout::SingleF32] {
-            let CheckpointError::Changed(cause) = written(&import, layout).unwrap_err() else { panic!("{want}") };
-            assert!(cause.to_string().contains(SINGLE_FILE) && cause.to_string().ends_with(want), "{cause}");
-        }
+        let CheckpointError::Changed(cause) = written(&import).unwrap_err() else { panic!("{want}") };
+        assert!(cause.to_string().contains(SINGLE_FILE) && cause.to_string().ends_with(want), "{cause}");
     }
 }
 
@@ -142,9 +130,9 @@ fn stored_files_with_an_output_layer_of_their_own_are_untied_although_their_conf
         tensors.push((OUTPUT.into(), (&tensors[0].1 * factor).unwrap()));
         let folder = Folder::new("import-untied", &cfg, &sharded(&Weights(tensors), Dtype::BF16, 2));
         let import = folder.inspect();
-        let stored = named_files(written(&import, ImportLayout::Original).unwrap());
+        let stored = named_files(written(&import).unwrap());
         assert!(stored.contains_key(INDEX_FILE));
-        let config = &import.small_files(ImportLayout::Original)["config.json"];
+        let config = &import.small_files()["config.json"];
         assert!(LlamaConfig::from_json(config).unwrap().tie_word_embeddings);
         let want = LlamaConfig { tie_word_embeddings: tied, ..cfg.clone() };
         assert_eq!((&LlamaConfig::of_files(config, &stored).unwrap(), import.config()), (&want, Ok(&want)));

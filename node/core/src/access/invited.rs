@@ -5,7 +5,6 @@
 use crate::access::authorization::Authorization;
 use crate::membership::Membership;
 use parking_lot::Mutex;
-use starling_protocol::manifest::Layout;
 use starling_protocol::permission::Permission;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::NodeRecord;
@@ -122,11 +121,6 @@ impl Invited {
     #[must_use]
     pub fn takers(&self) -> Vec<NodeId> {
         self.of_holders(|r| r.takes_rollouts().then_some(r.node))
-    }
-
-    /// Whether the release of `node` can hold weights of this layout.
-    pub(crate) fn knows(&self, node: NodeId, layout: Layout) -> bool {
-        self.membership.of_record(node, |r| r.revision).unwrap_or_default() >= layout.revision()
     }
 
     /// Whether this node and its peers may still be exchanging their first records and rosters.

@@ -84,7 +84,6 @@ actions! {
     DeployAgent: Member, "deploy an agent for {}";
     MoveModel: Member, "move {}";
     DropModel: Member, "drop {}";
-    UpgradeModel: Member, "upgrade {}";
     PinVersion: Member, "pin a version of {}";
     /// The server also checks that the caller leads the current term.
     GiveParts: Member, "have others compute gradients of {}";
@@ -180,15 +179,12 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::ModelCreated { .. } => Action::CreateModel,
             // I13: whoever submits a job names who deploys programs to all clients.
             ControlEntry::JobSubmitted { .. } => Action::SubmitJob,
-            ControlEntry::JobEnded { .. } | ControlEntry::StopRecorded { .. } => Action::EndJob,
+            ControlEntry::JobEnded { .. } => Action::EndJob,
             ControlEntry::AgentOrdered(_) => Action::DeployAgent,
             ControlEntry::ModelMoved { .. } => Action::MoveModel,
             ControlEntry::ModelDropped => Action::DropModel,
-            ControlEntry::ModelUpgraded => Action::UpgradeModel,
             ControlEntry::VersionPinned { .. } | ControlEntry::SetAsideDeleted { .. } => Action::PinVersion,
             ControlEntry::Decided(_) => Action::Decide,
-            // The leader refuses it with the advice to update.
-            ControlEntry::Newer => Action::SubmitJob,
             // I6: steps are fenced by their leader's term, and only the leader itself proposes them. What is true of a
             // job, an agent or a newcomer is for the leader to find, too.
             ControlEntry::StepCommitted(_)
@@ -201,6 +197,8 @@ fn action_of(ask: &Ask) -> Action {
             | ControlEntry::AgentPromoted { .. }
             | ControlEntry::RosterFounded { .. }
             | ControlEntry::Admitted { .. }
+            | ControlEntry::ModelUpgraded
+            | ControlEntry::StopRecorded { .. }
             | ControlEntry::DecidedLate(_) => Action::LogAsLeader,
         },
     }

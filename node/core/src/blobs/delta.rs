@@ -73,18 +73,10 @@ impl Blobs {
     /// [`BlobError::Store`] when it cannot be stored.
     pub async fn put_delta(&self, base: &Manifest, new: &Manifest) -> Result<Option<DeltaManifest>, BlobError> {
         let Ok(old) = self.open(base, &[]).await else { return Ok(None) };
-        let (layout, new) = (new.layout(), self.open(new, &[]).await?);
-        let patch = if new.manifest.content == Content::Bytes {
-            self.put_frame(old, new).await?
-        } else {
-            let mut writer = self.writer();
-            let write = move || write_patch(&old, &new, &mut writer).map(|saves| saves.then_some(writer));
-            match blocking(write).await?? {
-                Some(writer) => Some(self.finish(writer, layout).await?),
-                None => None,
-            }
-        };
-        Ok(patch.map(|patch| DeltaManifest { base: base.clone(), patch }))
+        let (new, mut writer) = (self.open(new, &[]).await?, self.writer());
+        let write = move || write_patch(&old, &new, &mut writer).map(|saves| saves.then_some(writer));
+        let Some(writer) = blocking(write).await?? else { return Ok(None) };
+        Ok(Some(DeltaManifest { base: base.clone(), patch: self.finish(writer).await? }))
     }
 
     /// Stores adapters as a patch.
@@ -137,10 +129,8 @@ impl Blobs {
 
     async fn hold_by_delta(&self, full: &Manifest, delta: &DeltaManifest, peers: &[NodeId]) -> Result<(), BlobError> {
         let _alone = self.registry.lock(Work::Patch(full.hash, peers.to_vec())).await;
-        // Equal chunks and those of an earlier attempt are here already: the delta is used only if it is shorter than
-        // the rest.
-        let missing = self.missing(full).await?.len();
-        if missing == 0 || full.content == Content::Bytes && missing <= delta.patch.chunks.len() {
+        // The single files of release 0.2.0 have differences of another form, and are fetched whole.
+        if full.content == Content::Bytes || self.missing(full).await?.is_empty() {
             return Ok(());
         }
         // The base is looked up before anything is fetched.
@@ -148,13 +138,9 @@ impl Blobs {
             return Err(BlobError::Patch(format!("its base {} is not here", delta.base.hash.short())));
         }
         let old = self.open(&delta.base, &[]).await?;
-        let made = if full.content == Content::Bytes {
-            self.apply_frame(old, (full, delta), peers).await?
-        } else {
-            let (patch, mut writer) = (self.open(&delta.patch, peers).await?, self.writer());
-            let writer = blocking(move || write_patched(&old, &patch, &mut writer).map(|()| writer)).await??;
-            self.finish(writer, full.layout()).await?
-        };
+        let (patch, mut writer) = (self.open(&delta.patch, peers).await?, self.writer());
+        let writer = blocking(move || write_patched(&old, &patch, &mut writer).map(|()| writer)).await??;
+        let made = self.finish(writer).await?;
         // What was stored has its own hash (I10), and is an orphan if that is another.
         if made == *full { Ok(()) } else { Err(BlobError::Patch("it leads to other weights".into())) }
     }

@@ -10,7 +10,6 @@ mod fetching;
 mod mirror;
 mod offers;
 mod serve;
-mod single_file;
 mod swarm;
 mod transfer;
 mod uplink;

@@ -1,12 +1,13 @@
 //! Weights as mapped files: written, opened, and merged with their adapters.
 
-use super::{BlobError, Blobs, single_file};
+use super::{BlobError, Blobs};
 use crate::runtime::blocking;
 use parking_lot::Mutex;
 use starling_checkpoint::lora::{self, MergePrecision};
+use starling_checkpoint::tensor_files::SINGLE_FILE;
 use starling_compute::{ModelWeights, WeightFiles};
 use starling_protocol::files::{FileBytes, NamedFiles};
-use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
+use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
 use starling_protocol::{Hash, NodeId};
 use starling_storage::SharedStore;
 use starling_storage::files::{self, FilesWriter};
@@ -81,15 +82,12 @@ impl Blobs {
         self.in_store(move |store| store.check_room(len_bytes)).await
     }
 
-    /// Stores what `writer` took, durably, and returns the manifest by which a model of this layout names it.
+    /// Stores what `writer` took, durably, and returns its manifest.
     ///
     /// # Errors
-    /// [`BlobError::Store`], or [`BlobError::Patch`] if the layout allows one file only and there are more.
-    pub async fn finish(&self, writer: FilesWriter, layout: Layout) -> Result<Manifest, BlobError> {
-        match layout {
-            Layout::Files => Ok(blocking(move || writer.finish()).await??),
-            Layout::SingleFile => single_file::only(blocking(move || writer.finish_unlisted()).await??),
-        }
+    /// [`BlobError::Store`].
+    pub async fn finish(&self, writer: FilesWriter) -> Result<Manifest, BlobError> {
+        Ok(blocking(move || writer.finish()).await??)
     }
 
     /// The files of `manifest`, fetched from `peers` where they are missing or corrupt here.
@@ -107,7 +105,7 @@ impl Blobs {
         }
         let (mut files, mut files_hash, mut adapters) = (NamedFiles::new(), manifest.hash, None);
         if manifest.content == Content::Bytes {
-            files.insert(single_file::NAME.into(), self.map(manifest, peers).await?);
+            files.insert(SINGLE_FILE.into(), self.map(manifest, peers).await?);
         } else {
             let mut list = self.fetch_list(manifest, peers).await?;
             if let Some(file) = list.files.remove(WeightFiles::ADAPTERS) {
@@ -189,7 +187,7 @@ impl Blobs {
             let mut writer = self.writer();
             let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut writer).map(|()| writer);
             let writer = blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))?;
-            self.finish(writer, weights.layout()).await?
+            self.finish(writer).await?
         };
         // A single file is named by its log, and is fetched if the merge has not made it.
         let merged = self.open(if weights.content == Content::Bytes { weights } else { &merged }, peers).await?;
@@ -277,4 +275,4 @@ impl Blobs {
 }
 
 /// A merge is written in the `dtype` of the job that trained the adapters: in bf16 small updates would be rounded away.
-pub(super) const PRECISION: MergePrecision = MergePrecision::Described;
+const PRECISION: MergePrecision = MergePrecision::Described;

@@ -3,7 +3,7 @@
 use super::pending::{AwaitedPeer, Pending};
 use super::{Claimed, Client, describe, other_question};
 use starling_protocol::collection::CollectionStatus;
-use starling_protocol::wire::{Ask, GROUP_CLAIM_REVISION, JobAsk, LeaderReply, WaitReason};
+use starling_protocol::wire::{Ask, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::{JobId, ModelName, PolicyVersion};
 
 /// The progress of a batch is not known.
@@ -25,17 +25,14 @@ impl Client {
         self.to_the_end(async move { this.ask_once(&model, JobAsk::ClaimForTask).await }).await
     }
 
-    /// Claims all episodes of one group of `job`, of which only the first has the task's line. A leader of release 0.3.0
-    /// gives a single episode.
+    /// Claims all episodes of one group of `job`, of which only the first has the task's line.
     pub async fn claim_group(&self, job: JobId) -> Claimed {
         let announced = self.core().models().list().into_iter().find(|a| a.running_job == Some(job));
-        let revision = |leader| self.core().membership().of_record(leader, |record| record.revision);
-        match announced.and_then(|a| Some((revision(a.leader?.0)?, a.model))) {
-            Some((GROUP_CLAIM_REVISION.., model)) => {
+        match announced.filter(|a| a.leader.is_some()).map(|a| a.model) {
+            Some(model) => {
                 let this = self.clone();
                 self.to_the_end(async move { this.ask_once(&model, JobAsk::ClaimGroup).await }).await
             }
-            Some(_) => self.claim_one(&[], Some(job)).await,
             None => Claimed { wait: Some(format!("the leader of job {job} is not known yet")), ..Claimed::default() },
         }
     }

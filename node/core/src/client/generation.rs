@@ -198,7 +198,6 @@ impl Generation {
             prompt: self.output.context(&self.request, self.output.len()),
             drawn: self.request.drawn.saturating_add(sampled),
             max_tokens: self.request.max_tokens - sampled,
-            wants_progress: true,
             can_move: self.can_move(),
             ..self.request.clone()
         };

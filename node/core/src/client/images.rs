@@ -4,9 +4,9 @@ use super::generation::GenerationError;
 use super::{Client, Inner};
 use crate::permits::Permits;
 use parking_lot::Mutex;
-use starling_protocol::image::{IMAGE_REVISION, Image, ImageId};
-use starling_protocol::wire::{Generate, ScoringCall, ScoringReply};
-use starling_protocol::{EpisodeId, ModelName, NodeId};
+use starling_protocol::image::{Image, ImageId};
+use starling_protocol::wire::{ScoringCall, ScoringReply};
+use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -66,19 +66,5 @@ impl Inner {
         let takes =
             self.core.membership().of_record(server, |r| r.models.iter().any(|m| m.model == *model && m.takes_images));
         takes == Some(true)
-    }
-
-    /// Refuses images in an episode that a node of an older release may have to store or train.
-    pub(super) fn check_image_readers(&self, request: &Generate) -> Result<(), GenerationError> {
-        if request.images.is_empty() || request.episode == EpisodeId::default() {
-            return Ok(());
-        }
-        match self.readers_below(&request.model, IMAGE_REVISION).first() {
-            Some(node) => Err(GenerationError::Image(format!(
-                "server {} runs a release that stores no images: update it",
-                node.short()
-            ))),
-            None => Ok(()),
-        }
     }
 }

@@ -46,8 +46,7 @@ use starling_protocol::deployment::{Bundle, BundleId};
 use starling_protocol::episode::AgentFailure;
 use starling_protocol::node_status::ClientCounts;
 use starling_protocol::planted::{self, Bug};
-use starling_protocol::record::NodeRecord;
-use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError, TREE_REVISION};
+use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError};
 use starling_protocol::volunteers::ExcludedCalls;
 use starling_protocol::wire::{Ask, Generate, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::words::count;
@@ -77,8 +76,8 @@ pub struct ClientConfig {
     /// 600 s that the providers' SDKs wait for an answer.
     pub server_wait: Duration,
     /// How long a request waits for a server that has the request and is silent, or that restarts its engine, counted
-    /// from its last token or report of progress. Default 240 s: servers of older releases report none, and take 160 s for a prompt of 16 Ki tokens at
-    /// 100 tokens/s. It lies below the gateway's own 300 s, so that the reason given is the one that names the server.
+    /// from its last token or report of progress. Default 240 s, for an engine that reports no progress in a
+    /// long prompt. It lies below the gateway's own 300 s, so that the reason given is the one that names the server.
     pub silence_max: Duration,
     /// How long a server may report progress without a token before another is asked too; each token that it has
     /// prefilled adds a second. Default 10 min, as long as the providers' SDKs wait for an answer.
@@ -155,19 +154,6 @@ starling_send_sync::checked_send_sync!(
 );
 
 impl Inner {
-    /// The live holders and the voters of `model` whose release does not know `revision`.
-    fn readers_below(&self, model: &ModelName, revision: u32) -> Vec<NodeId> {
-        let (core, invited) = (&self.core, self.core.invited());
-        let is_outdated = |record: &NodeRecord| record.revision < revision;
-        let mut nodes = invited.of_holders(|record| is_outdated(record).then_some(record.node));
-        nodes.retain(|node| invited.has_for(model, *node));
-        let voters = core.models().get(model).into_iter().flat_map(|announced| announced.voters);
-        nodes.extend(voters.filter(|voter| core.membership().of_record(*voter, is_outdated) == Some(true)));
-        nodes.sort_unstable();
-        nodes.dedup();
-        nodes
-    }
-
     fn count(&self, model: &ModelName, change: impl FnOnce(&mut ClientCounts)) {
         change(self.counts.lock().entry(model.clone()).or_default());
     }
@@ -313,13 +299,11 @@ impl Client {
         for a in &taken {
             by_model.entry(a.model.clone()).or_default().extend(a.signed_lease());
         }
-        // The block comes last, so that the leader knows which episodes have a running agent.
-        let mut stocked: BTreeMap<ModelName, u32> = BTreeMap::new();
+        let mut blocks: BTreeMap<ModelName, Vec<SignedLease>> = BTreeMap::new();
         for a in inner.blocks.lock().held() {
-            by_model.entry(a.model.clone()).or_default().extend(a.signed_lease());
-            *stocked.entry(a.model.clone()).or_default() += 1;
+            blocks.entry(a.model.clone()).or_default().extend(a.signed_lease());
         }
-        for model in shares.keys() {
+        for model in shares.keys().chain(blocks.keys()) {
             by_model.entry(model.clone()).or_default();
         }
         // Several tasks may claim here, and another one may have been told of a loss: the task that runs the episode
@@ -327,21 +311,23 @@ impl Client {
         let revoked = inner.leases.lost(running);
         let mut out = Claimed { renewed: true, assignments: taken, revoked, ..Claimed::default() };
         for (model, running) in by_model {
+            let block = blocks.remove(&model).unwrap_or_default();
+            let held = [&running[..], &block[..]].concat();
             // For models that were not asked for, only leases held here are renewed.
             let want = shares.get(&model).copied().unwrap_or(0);
             let refused = inner.agents.lock().refused(&model).filter(|_| deployed).map(ToString::to_string);
             let left = if refused.is_some() { 0 } else { want.saturating_sub(out.count_of(&model)) };
             let left = u32::try_from(left).unwrap_or(u32::MAX);
-            if want == 0 && !renews || left == 0 && running.is_empty() && refused.is_none() {
+            if want == 0 && !renews || left == 0 && held.is_empty() && refused.is_none() {
                 continue;
             }
             // The block had enough episodes, and its leader did not answer a moment ago: no lease is renewed now.
             let silent = wants_any && shares.contains_key(&model) && left == 0 && inner.blocks.lock().is_silent(&model);
             if silent {
-                out.renewed &= running.is_empty();
+                out.renewed &= held.is_empty();
                 continue;
             }
-            if running.is_empty()
+            if held.is_empty()
                 && let Some(why) = inner.blocks.lock().held_back(&model)
             {
                 out.wait = Some(why.to_owned());
@@ -351,12 +337,12 @@ impl Client {
             let claim = JobAsk::Claim {
                 want: left,
                 ahead: u32::try_from(ahead).unwrap_or(u32::MAX),
-                stocked: stocked.get(&model).copied().unwrap_or(0),
-                running: running.clone(),
+                block,
+                running,
                 deployed,
                 time_limit_s: Some(u32::try_from(inner.config.time_limit.as_secs()).unwrap_or(u32::MAX)),
             };
-            let asked = self.clone().ask(model.clone(), claim, left, running);
+            let asked = self.clone().ask(model.clone(), claim, left, held);
             // Episodes from the block should begin now, not when a leader that is away has answered.
             // Nor should such a leader hold up the other jobs.
             let holds_up_others = wants_any && shares.len() > 1 && inner.blocks.lock().has_failed(&model);
@@ -495,18 +481,10 @@ impl Client {
                 format!("prompt and completion of {tokens} tokens do not fit into a request, which holds {max}");
             return Err(GenerationError::Refused(reason));
         }
-        self.0.check_image_readers(&request)?;
         self.0.count(&request.model, |c| c.generations += 1);
         let mut generation = Generation::new(self.0.clone(), request);
         generation.opened().await?;
         Ok(generation)
-    }
-
-    /// The nodes that may have to store or train a rollout of `model`, and whose release reads no tree of tokens: live
-    /// holders, and voters, which may be away now and lead later.
-    #[must_use]
-    pub fn outdated_readers(&self, model: &ModelName) -> Vec<NodeId> {
-        self.0.readers_below(model, TREE_REVISION)
     }
 
     /// Seals an episode's record, and returns once as many nodes as its lease asks hold it durably.
@@ -532,8 +510,7 @@ impl Client {
             let lease = self.lease(r.episode).ok_or(SealError::LeaseLost(r.episode))?;
             r.excluded_calls = lease.excluded_calls;
             replication = replication.max(usize::from(lease.assignment.replication));
-            let revision = if self.outdated_readers(&r.model).is_empty() { TREE_REVISION } else { 0 };
-            ended.push(Ended { model: r.model.clone(), job: r.job, sealed: r.seal_for(&**core.signer(), revision)? });
+            ended.push(Ended { model: r.model.clone(), job: r.job, sealed: r.seal(&**core.signer())? });
         }
         let len: usize = ended.iter().map(|e| e.sealed.bytes.len()).sum();
         let Some(first) = rollouts.first() else { return Ok(Vec::new()) };
@@ -655,7 +632,6 @@ fn describe(model: &ModelName, wait: &WaitReason) -> String {
         WaitReason::EvaluationOfInvited => {
             format!("{model}: it is being evaluated, which invited nodes alone do; this one has no invitation")
         }
-        WaitReason::Newer => format!("{model}: for a reason that this node's release does not know: update it"),
     }
 }
 

@@ -10,8 +10,7 @@ use crate::deadlines::Deadlines;
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply, Service};
 use starling_protocol::{ModelName, NodeId};
-use starling_transport::CallError;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
@@ -44,8 +43,6 @@ enum Miss {
     Failed(String),
     /// The server's queue is full, in its words.
     Full(String),
-    /// The server's release has no scores.
-    TooOld,
     /// The call is wrong, and why.
     Refused(String),
 }
@@ -110,7 +107,7 @@ impl Inner {
         read: impl Fn(ScoringReply) -> Option<T>,
     ) -> Result<T, GenerationError> {
         let (begun, has_image) = (Instant::now(), matches!(call, ScoringCall::ExpandImage { .. }));
-        let (mut failures, mut too_old) = (BTreeMap::new(), BTreeSet::new());
+        let mut failures = BTreeMap::new();
         let mut load_calls = LoadCalls::default();
         let mut wait_max = self.config.server_wait;
         let mut why = match has_image {
@@ -118,16 +115,8 @@ impl Inner {
             false => format!("no live server has model {model} loaded"),
         };
         loop {
-            let able = self
-                .servers_of(model)
-                .into_iter()
-                .filter(|s| !too_old.contains(s) && (!has_image || self.takes_images(model, *s)));
+            let able = self.servers_of(model).into_iter().filter(|s| !has_image || self.takes_images(model, *s));
             let server = self.scoring_load.least_busy(able, &failures);
-            if server.is_none() && !too_old.is_empty() {
-                let why =
-                    format!("all servers of model {model} are of a release that cannot score prompts: update one");
-                return Err(GenerationError::Refused(why));
-            }
             if server.is_none() {
                 self.ask_to_load(model, &mut load_calls);
             }
@@ -140,7 +129,6 @@ impl Inner {
                 match self.ask_scorer(server, call).await.and_then(|reply| read(reply).ok_or_else(wrong)) {
                     Ok(scores) => return Ok(scores),
                     Err(Miss::Refused(reason)) => return Err(GenerationError::Refused(reason)),
-                    Err(Miss::TooOld) => drop(too_old.insert(server)),
                     Err(Miss::Full(reason)) => {
                         // The server is there, and is waited for as long as a completion waits in a queue.
                         wait_max = begun.elapsed().min(self.config.progress_hedge) + self.config.server_wait;
@@ -178,16 +166,9 @@ impl Inner {
                 self.config.progress_hedge
             }
         };
-        let body = match self
-            .scorers
-            .deadlines
-            .call(&**self.core.transport(), server, Service::Scoring, encode(call).into(), limit)
-            .await
-        {
-            Ok(body) => body,
-            Err(CallError::Unknown { .. }) => return Err(Miss::TooOld),
-            Err(e) => return Err(Miss::Failed(e.to_string())),
-        };
+        let transport = &**self.core.transport();
+        let body = self.scorers.deadlines.call(transport, server, Service::Scoring, encode(call).into(), limit).await;
+        let body = body.map_err(|e| Miss::Failed(e.to_string()))?;
         match decode("scores", &body, CALL_LEN_BYTES_MAX).map_err(|e| Miss::Failed(e.to_string()))? {
             ScoringReply::Refused { retryable: false, reason, .. } => Err(Miss::Refused(reason)),
             ScoringReply::Refused { is_full: true, reason, .. } => {

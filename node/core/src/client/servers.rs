@@ -9,7 +9,7 @@ use starling_protocol::record::{Intake, NodeRecord, Role, UnservedModel};
 use starling_protocol::role::RoleSpec;
 use starling_protocol::roster::Level;
 use starling_protocol::volunteers::{ExcludedCalls, Exclusion, Volunteers};
-use starling_protocol::wire::{Generate, MEETING_REVISION, ModelAnnouncement, ScoringCall, Service};
+use starling_protocol::wire::{Generate, ModelAnnouncement, ScoringCall, Service};
 use starling_protocol::{EpisodeId, ModelName, NodeId};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -112,7 +112,7 @@ impl Inner {
             let is_loaded = r.models.iter().any(|hosted| hosted.model == *model);
             let has_refused = r.unserved.iter().any(|unserved| unserved.model == *model);
             let order = (has_refused, !announced.voters.contains(&r.node));
-            (is_working && !is_loaded && r.revision >= MEETING_REVISION).then_some((order, r.node))
+            (is_working && !is_loaded).then_some((order, r.node))
         };
         let mut servers = self.core.invited().of_holders(can_load);
         servers.sort_unstable();
@@ -176,12 +176,7 @@ impl Inner {
         if announced.trusts_strangers || planted::has(Bug::AskVolunteersAnything) {
             return Ok(());
         }
-        match Exclusion::of_sampling(request) {
-            Some(reason) => Err(reason),
-            None if request.grammar.is_none() => Ok(()),
-            None if !self.are_voters_updated(model) => Err(Exclusion::OutdatedVoter),
-            None => retain_or(untrusted, |server| self.is_updated(*server), Exclusion::OutdatedVolunteers),
-        }
+        Exclusion::of_sampling(request).map_or(Ok(()), Err)
     }
 
     /// Counts a call that the volunteers of its job may not take.

@@ -3,7 +3,7 @@
 use super::Inner;
 use crate::runtime::spawn;
 use starling_protocol::volunteers::{Fault, Volunteers};
-use starling_protocol::wire::{AGENTS_REVISION, Ask, Generate, JobAsk, TokenFrame};
+use starling_protocol::wire::{Ask, Generate, JobAsk, TokenFrame};
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use std::collections::BTreeSet;
 
@@ -41,16 +41,6 @@ pub(super) fn check_frames(
 }
 
 impl Inner {
-    /// Whether `node` is known to sign and check tokens under a grammar, and to check vouched ones.
-    pub(super) fn is_updated(&self, node: NodeId) -> bool {
-        self.core.membership().of_record(node, |record| record.revision >= AGENTS_REVISION) == Some(true)
-    }
-
-    /// Whether that holds for every node that may lead `model`.
-    pub(super) fn are_voters_updated(&self, model: &ModelName) -> bool {
-        self.core.models().get(model).is_some_and(|announced| announced.voters.iter().all(|it| self.is_updated(*it)))
-    }
-
     /// Names a volunteer in this node's status and to the leader. If its tokens have reached the agent without a receipt,
     /// nobody can check them: the episode `is_spoiled`, and loses its lease so that it is run again.
     pub(super) fn report_volunteer(&self, request: &Generate, server: NodeId, fault: Fault, is_spoiled: bool) {

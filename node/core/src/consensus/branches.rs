@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use starling_protocol::wire::{Ask, LeaderReply, MemberState};
+use starling_protocol::wire::{Ask, DialFailure, LeaderReply, MemberState};
 use starling_protocol::{Branch, ModelName, NodeId, PolicyVersion, Term};
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +25,8 @@ use super::view::LeaderView;
 pub(super) const SURVEY_EVERY: Duration = Duration::from_secs(2);
 /// How long a request that found no leader counts as work. A client may try four dead voters before it asks again.
 const WORK_REMEMBERED: Duration = Duration::from_secs(30);
+/// How long a voter counts as running another release after it said so: twice the longest pause between two dials.
+const OTHER_PROTOCOL_REMEMBERED: Duration = Duration::from_secs(600);
 
 impl Groups {
     /// Notes that a client or a command needs a leader of `model`.
@@ -143,7 +145,12 @@ impl Groups {
         let others: BTreeMap<_, _> = answers.into_iter().flatten().filter(|(_, s)| !lesser(s)).collect();
         let voters: BTreeSet<_> = m.membership_config.voter_ids().collect();
         let outcasts = voters.iter().copied().filter(|n| !self.is_authorized(group, *n)).collect();
-        Survey { node: self.node, own, voters, outcasts, others }
+        let mut refusals = self.transport.unreached();
+        refusals.retain(|it| {
+            it.kind == DialFailure::OtherVersion && self.membership.now().since(it.at) < OTHER_PROTOCOL_REMEMBERED
+        });
+        let of_other_protocol = refusals.iter().map(|it| it.peer).filter(|peer| voters.contains(peer)).collect();
+        Survey { node: self.node, own, voters, outcasts, of_other_protocol, others }
     }
 
     pub(super) async fn open_branch(

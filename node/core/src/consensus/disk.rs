@@ -20,11 +20,10 @@ use starling_storage::{
 
 use crate::runtime::blocking;
 
-use super::complete::Complete;
 use super::consumed::by_version;
 use super::type_config::{Entry, LogId, Seat, StoredMembership, Vote};
 
-/// Longest value read back: a snapshot of some ten million consumed rollouts, as it is while an older release votes.
+/// Longest value read back: a snapshot of some ten million consumed rollouts, as releases before 0.3.0 kept them.
 pub(super) const VALUE_LEN_BYTES_MAX: usize = 512 << 20;
 /// Rows read in one go.
 const PAGE: usize = 1024;
@@ -149,15 +148,8 @@ impl Disk {
     pub(super) fn truncate_from(&self, index: u64) -> io::Result<()> {
         self.write(|log| log.truncate_from(index, Durability::Synced))
     }
-    /// Removes the entries up to `last_purged`, but none that is to be applied again.
+    /// Removes the entries up to `last_purged`.
     pub(super) fn purge_to(&self, last_purged: LogId) -> io::Result<()> {
-        let last_purged = match self.complete()? {
-            Some(complete) => match complete.last_applied {
-                Some(id) => id.min(last_purged),
-                None => return Ok(()),
-            },
-            None => last_purged,
-        };
         self.write(|log| log.purge_to(last_purged.index, &encode(&last_purged), Durability::Buffered))
     }
 
@@ -217,15 +209,12 @@ impl Disk {
         let tail = self.entries(from, u64::MAX, usize::MAX)?;
         let (before, fork) = (self.lineage()?, applied.state.version);
         let mut lineage = before.opened(fork, known, survivors, opener).map_err(io::Error::other)?;
-        let members = applied.membership.membership().nodes().map(|(n, _)| *n);
-        applied.state.kin.extend(members);
         applied.state.lineage = lineage.clone();
         let mut taken_over = Vec::new();
         for entry in tail {
             applied.last_applied = Some(entry.log_id);
             match entry.payload {
-                EntryPayload::Blank => {}
-                EntryPayload::Membership(m) => applied.state.kin.extend(m.nodes().map(|(n, _)| *n)),
+                EntryPayload::Blank | EntryPayload::Membership(_) => {}
                 EntryPayload::Normal(payload) => {
                     let entry_term = Term(entry.log_id.committed_leader_id().term);
                     let taken = payload.0.into_inner().taken_over(fork, &before.branch, &lineage.branch);
@@ -384,23 +373,18 @@ impl Disk {
         self.write(|log| log.store().write(batch, Durability::Buffered))
     }
 
-    /// Replaces the whole state by a leader's snapshot. `complete` is the snapshot if this release does not know all of
-    /// it.
-    pub(super) fn install(&self, mut applied: AppliedState, complete: Option<&Complete>) -> io::Result<()> {
+    /// Replaces the whole state by a leader's snapshot.
+    pub(super) fn install(&self, mut applied: AppliedState) -> io::Result<()> {
         let consumed = std::mem::take(&mut applied.state.consumed);
         let mut batch = Batch::new();
         for (version, ids) in by_version(consumed.to_sorted()) {
             self.put_consumed(&mut batch, version, &ids);
         }
-        match complete {
-            Some(complete) => self.put_complete_in(&mut batch, complete),
-            None => batch.delete(Family::RaftMeta, raft_meta_key(self.group(), RaftMeta::Complete.name())),
-        }
         self.log.put_meta_in(&mut batch, RaftMeta::AppliedState, &encode(&applied));
         self.write(|log| log.store().write(batch, Durability::Synced))
     }
 
-    /// Adds the rows of an applied step. What it consumed may have its rows already: see `complete.rs`.
+    /// Adds the rows of an applied step. What it consumed may have its rows already: see `upgrade.rs`.
     pub(super) fn put_step(&self, batch: &mut Batch, step: &StepCommitted, logged: Term) -> io::Result<()> {
         steps::put_step(batch, self.group(), step, logged);
         if self.consumed_by(step.version)?.is_none() {

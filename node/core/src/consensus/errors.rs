@@ -87,16 +87,9 @@ pub enum ProposeError {
     /// This node is not in the group. Nothing was logged.
     #[error("this node is not in the group of {0}")]
     NoGroup(ModelName),
-    /// Some voters do not know such an entry yet. Nothing was logged; retryable once they are updated.
-    #[error("the entry takes a newer release on all voters: update {}", short(.0))]
-    Outdated(Vec<NodeId>),
     /// The entry is too long. Nothing was logged; permanent.
     #[error("entry of {got} bytes, at most {max} are allowed")]
     TooLong { got: usize, max: usize },
-}
-
-fn short(nodes: &[NodeId]) -> String {
-    nodes.iter().map(NodeId::short).collect::<Vec<_>>().join(", ")
 }
 
 /// The leader does not log an entry that a node proposed. Nothing was logged.
@@ -147,8 +140,6 @@ pub(super) enum MeetingError {
     WinnerNotReady { node: NodeId, branch: Branch },
     #[error("the branch of {0} ({branch}) wins, and this node joins it once {0} has set its versions aside; `starling status` on {0} shows what that waits for", node.short())]
     NotSetAside { node: NodeId, branch: Branch },
-    #[error("the branch of {0} wins, but its release cannot set this node's versions aside: update {0}", node.short())]
-    OutdatedWinner { node: NodeId },
     #[error("this branch wins, and {} joins it once it has fetched its weights", node.short())]
     LoserNotReady { node: NodeId },
     #[error("this branch wins, but has no leader: {0}")]

@@ -47,8 +47,6 @@ pub(super) struct Group {
     pub(super) decision: Mutex<Option<String>>,
     /// The node that last called this one into the group.
     pub(super) inviter: Mutex<Option<NodeId>>,
-    /// Whether the state lacks something that only newer releases know, see `complete.rs`.
-    pub(super) incomplete: Arc<AtomicBool>,
     /// The reason why this node must not lead, if there is one.
     pub(super) unfit: Mutex<Option<String>>,
     /// Whether this node stands for election.

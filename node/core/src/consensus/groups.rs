@@ -231,7 +231,6 @@ impl Groups {
         let (lineage, inviter) = disk.run(|d| Ok((d.lineage()?, d.inviter()?))).await.map_err(store_failed)?;
         let machine = StateMachine::open(disk.clone(), state.clone(), self.membership.clone());
         let machine = machine.await.map_err(store_failed)?;
-        let incomplete = machine.incomplete();
         let is_quiet = may_be_quiet && needs_no_leader(&state.get());
         let config = Arc::new(self.config.raft(model, is_quiet).validate().map_err(|e| refused(&e))?);
         let (quiet, _) = channel(is_quiet);
@@ -265,7 +264,6 @@ impl Groups {
             heard: Mutex::new(None),
             powerless: Mutex::new(None),
             inviter: Mutex::new(inviter),
-            incomplete,
             unfit: Mutex::new(self.config.witness.then(|| WITNESS.to_owned())),
             stands: AtomicBool::new(!self.config.witness),
             reigns: Mutex::default(),

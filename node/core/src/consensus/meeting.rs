@@ -141,9 +141,7 @@ impl Groups {
             return self.prepare_to_leave(group, &own, winner).await;
         }
         group.meeting.lock().ready_for = None;
-        if let Some(winner) =
-            rivals.iter().find(|it| it.summary.wins_against(&own) && (is_greater(it) || !it.is_outdated))
-        {
+        if let Some(winner) = rivals.iter().find(|it| it.summary.wins_against(&own)) {
             outcome = Err(MeetingError::WinnerNotReady { node: winner.node, branch: winner.summary.lineage.branch });
         }
         if self.needs_generation(group, &own, &mut rivals).await {
@@ -153,8 +151,7 @@ impl Groups {
             // The longest history comes first, so that those of lagging members need not be set aside too.
             rivals.sort_by_key(|rival| Reverse(rival.summary.steps()));
             for rival in &rivals {
-                // Release 0.5.0 cannot open a greater generation for its longer history, which is therefore set aside.
-                let has_lost = !is_greater(rival) && (rival.is_outdated || own.wins_against(&rival.summary));
+                let has_lost = !is_greater(rival) && own.wins_against(&rival.summary);
                 let merged = if has_lost { self.merge(group, rival).await } else { Ok(()) };
                 group.meeting.lock().rivals.insert(rival.node, has_lost && merged.is_ok());
                 outcome = outcome.and(merged);
@@ -281,7 +278,7 @@ impl Groups {
             for version in &merge.set_aside {
                 let fetched = self.fetch_version(group, &version.as_pin(), Some(node)).await;
                 // Other weights may be on a machine that is switched off, which keeps them because the log names them.
-                if !loser.is_outdated && !loser.summary.set_aside.contains(version) {
+                if !loser.summary.set_aside.contains(version) {
                     fetched.map_err(|source| MeetingError::Weights { node, source })?;
                 }
             }
@@ -293,7 +290,7 @@ impl Groups {
             let branch = loser.summary.lineage.branch;
             tracing::warn!(model = %group.model, %branch, ?set_aside, "another branch ends, and this one goes on");
         }
-        let is_ready = loser.is_outdated || loser.summary.ready_for == Some(group.lineage.branch);
+        let is_ready = loser.summary.ready_for == Some(group.lineage.branch);
         if is_ready { Ok(()) } else { Err(MeetingError::LoserNotReady { node }) }
     }
 
@@ -329,11 +326,7 @@ impl Groups {
         }
         let is_merged = winner.summary.merge_of(own).is_none();
         group.meeting.lock().ready_for = is_merged.then(|| winner.summary.clone());
-        match (is_merged, winner.is_outdated) {
-            (true, _) => Ok(()),
-            (false, true) => Err(MeetingError::OutdatedWinner { node }),
-            (false, false) => Err(MeetingError::NotSetAside { node, branch }),
-        }
+        if is_merged { Ok(()) } else { Err(MeetingError::NotSetAside { node, branch }) }
     }
 
     /// Leaves this node's branch for the greater one that `from` leads, if that loses nothing.
@@ -368,7 +361,7 @@ fn wins_against_all(own: &BranchSummary, rivals: &[Rival]) -> bool {
     rivals.iter().all(|rival| {
         let summary = &rival.summary;
         let is_current = summary.leader.is_none_or(|leader| rivals.iter().any(|other| other.node == leader));
-        let could_go_on = summary.can_lead || summary.leader.is_some() || rival.is_outdated;
+        let could_go_on = summary.can_lead || summary.leader.is_some();
         is_current && (own.wins_against(summary) || !could_go_on)
     })
 }

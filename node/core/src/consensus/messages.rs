@@ -38,7 +38,7 @@ pub(super) enum RaftRequest {
     Quiet(QuietNotice),
 }
 
-/// A leader's notice that it sends no more heartbeats. Release 0.5.0 does not know it.
+/// A leader's notice that it sends no more heartbeats.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(super) struct QuietNotice {
     pub(super) vote: Vote,

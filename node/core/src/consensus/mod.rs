@@ -13,7 +13,6 @@
 mod autopilot;
 mod awake;
 mod branches;
-mod complete;
 mod config;
 mod consumed;
 mod disk;

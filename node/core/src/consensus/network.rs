@@ -117,12 +117,7 @@ impl Connection {
                 let id = self.transport.local();
                 return Err(Timeout { action: kind, id, target: self.target, timeout: after }.into());
             }
-            Err(
-                error @ (CallError::NotConnected { .. }
-                | CallError::Unknown { .. }
-                | CallError::Failed { .. }
-                | CallError::Closed),
-            ) => {
+            Err(error @ (CallError::NotConnected { .. } | CallError::Failed { .. } | CallError::Closed)) => {
                 return Err(Unreachable::new(&error).into());
             }
             Err(error @ CallError::TooLong { .. }) => return Err(NetworkError::new(&error).into()),

@@ -126,11 +126,8 @@ impl Groups {
         let is_member = |n: &NodeId| voters.contains(n) || learners.contains(n);
         // I13: untrusted nodes get no log. Their servers follow a model from outside its group.
         let is_planted = |n: &NodeId| planted::has(Bug::ServeStrangers) && role(n, Role::Server);
-        // A node of a former release can neither hold nor serve weights that are files.
-        let needed = group.state.get().layout.revision();
-        let can_follow = |n: &NodeId| self.membership.of_record(*n, |r| r.revision >= needed) != Some(false);
         let (invited, outcasts): (BTreeSet<_>, BTreeSet<_>) =
-            known.iter().copied().partition(|n| (self.is_authorized(group, *n) || is_planted(n)) && can_follow(n));
+            known.iter().copied().partition(|n| self.is_authorized(group, *n) || is_planted(n));
         let witness = |n: &&NodeId| role(n, Role::Witness) && !role(n, Role::Server);
         let server = |n: &&NodeId| role(n, Role::Server) || is_member(n) && !witness(n);
         let speed = |n: &NodeId| self.fitness_at(*n, &group.model).tokens_per_s().map(|s| (*n, s));

@@ -10,7 +10,7 @@ use starling_protocol::control::{Applied, ControlEntry};
 use starling_protocol::pin;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::{RosterError, SignedDecision};
-use starling_protocol::wire::{self, LeaderReply};
+use starling_protocol::wire::LeaderReply;
 use starling_protocol::{ModelName, NodeId, Term};
 use tokio::time::{Instant, sleep, timeout};
 
@@ -38,10 +38,6 @@ impl Groups {
     /// Answers a node that asks for an entry in the log.
     pub async fn on_propose(&self, from: NodeId, model: &ModelName, entry: Verbatim<ControlEntry>) -> LeaderReply {
         let Some(group) = self.group(model) else { return LeaderReply::NotLeader(None) };
-        if !entry.is_known() {
-            let why = "this node leads, and its release does not know all of the entry: update it, or ask for less";
-            return LeaderReply::Refused(why.into());
-        }
         // A decision is an owner's, whoever brings it. A leader that it shuts out may keep it back: so every voter heeds
         // it, and whoever leads next logs it.
         if let ControlEntry::Decided(decision) = &*entry {
@@ -114,7 +110,6 @@ impl Groups {
             }
             _ if from == self.node || state.may_deploy(from) => Ok(()),
             ControlEntry::ModelMoved { .. } => refuse(Action::MoveModel, ProposalRefusal::DeployersOnly),
-            ControlEntry::ModelUpgraded => refuse(Action::UpgradeModel, ProposalRefusal::DeployersOnly),
             _ => Ok(()),
         }
     }
@@ -158,15 +153,6 @@ impl Groups {
         self.append(&group, Some(term), Verbatim::new(entry)).await
     }
 
-    /// The revision of the messages that each voter knows, as far as this node heard.
-    fn revisions(&self, group: &Group) -> Vec<(NodeId, u32)> {
-        let of = |n: NodeId| match n == self.node {
-            true => wire::revision(),
-            false => self.membership.of_record(n, |r| r.revision).unwrap_or_default(),
-        };
-        group.metrics().membership_config.voter_ids().map(|n| (n, of(n))).collect()
-    }
-
     pub(super) async fn write(&self, group: &Group, entry: Verbatim<ControlEntry>) -> Result<Applied, ProposeError> {
         let after = self.config.propose_timeout;
         let appended = timeout(after, self.append(group, None, entry)).await;
@@ -182,14 +168,6 @@ impl Groups {
         if !group.is_empty() && !self.is_authorized(group, self.node) {
             return Err(ProposeError::NotLeader(None)); // it was shut out while it led
         }
-        let revisions = self.revisions(group);
-        let outdated: Vec<_> = revisions.iter().filter(|(_, r)| *r < entry.revision()).map(|(n, _)| *n).collect();
-        if !outdated.is_empty() {
-            return Err(ProposeError::Outdated(outdated));
-        }
-        // Without what a voter does not know: it may lead next.
-        let known = revisions.iter().map(|(_, r)| *r).min().unwrap_or_default();
-        let entry = Verbatim::for_revision(entry.into_inner(), known);
         let got = entry.bytes().len();
         if got > ENTRY_LEN_BYTES_MAX {
             return Err(ProposeError::TooLong { got, max: ENTRY_LEN_BYTES_MAX });

@@ -11,7 +11,7 @@ use futures::future::join_all;
 use openraft::ServerState;
 use starling_protocol::codec::encode;
 use starling_protocol::control::ModelState;
-use starling_protocol::wire::{Ask, LeaderCall, MEETING_REVISION, Service};
+use starling_protocol::wire::{Ask, LeaderCall, Service};
 use starling_protocol::{ModelName, NodeId, Term};
 use tokio::time::{Instant, timeout_at};
 
@@ -216,12 +216,6 @@ impl Groups {
         self.groups.lock().len() > FEW_GROUPS
     }
 
-    /// Whether the release of `node` would take a quiet leader for a lost one.
-    pub(super) fn needs_heartbeats(&self, node: NodeId) -> bool {
-        let is_outdated = self.membership.of_record(node, |record| record.revision < MEETING_REVISION);
-        is_outdated.unwrap_or_else(|| self.membership.is_live(node))
-    }
-
     /// Lets the group go quiet if that is due, and returns whether it did. A leader tells the other members.
     pub(super) fn quiet_if_due(&self, group: &Group) -> bool {
         if group.state.get().running_job().is_some() {
@@ -235,7 +229,7 @@ impl Groups {
         let view = group.leadership.get();
         // A member that was removed during its absence never hears a leader again.
         let is_abandoned = self.leaderless(group) >= UPKEEP_LIMIT && group.work_seen_at.lock().is_none();
-        if !(view.is_self || is_abandoned) || members().any(|(member, _)| self.needs_heartbeats(*member)) {
+        if !(view.is_self || is_abandoned) {
             return false;
         }
         let mut logs = metrics.replication.iter().flatten();

@@ -1,7 +1,7 @@
 //! Recognizes a command that is sent again because its response was lost, so that it cannot undo a later one.
 //!
-//! A command is identified by its entry and by the log's length when it began. An id within the entry would keep servers
-//! of release 0.5.0 from leading the model, because they would not understand it.
+//! A command is identified by its entry and by the log's length when it began. An id within the entry would need
+//! state of its own in every replica.
 
 use openraft::EntryPayload;
 use starling_protocol::control::{Applied, ControlEntry};

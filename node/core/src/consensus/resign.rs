@@ -9,7 +9,6 @@ use std::time::Duration;
 use openraft::ChangeMembers;
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{ModelName, NodeId};
-use starling_transport::CallError;
 use tokio::time::{Instant, sleep};
 
 use super::errors::MemberError;
@@ -65,7 +64,7 @@ impl Groups {
                     Ok(LeaderReply::Done) => {
                         return tracing::info!(%model, "this node has given up its vote until it returns");
                     }
-                    Err(why @ (MemberError::Refused { .. } | MemberError::Call(CallError::Unknown { .. }))) => {
+                    Err(why @ MemberError::Refused { .. }) => {
                         return tracing::info!(%model, %why, "this node keeps its vote");
                     }
                     Ok(_) | Err(_) => last_led = Instant::now(),

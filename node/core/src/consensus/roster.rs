@@ -6,8 +6,9 @@ use crate::published::Published;
 use std::collections::BTreeSet;
 
 use starling_protocol::codec::Verbatim;
-use starling_protocol::control::{Applied, ControlEntry, Refusal};
-use starling_protocol::roster::{Level, Roster, RosterError, SignedDecision, Strangers};
+use starling_protocol::control::{Applied, ControlEntry};
+use starling_protocol::manifest::Layout;
+use starling_protocol::roster::{Level, Roster, SignedDecision, Strangers};
 use starling_protocol::{ModelName, NodeId, Term};
 
 use super::errors::ProposeError;
@@ -61,17 +62,7 @@ impl Groups {
         group: &Group,
         decision: Box<SignedDecision>,
     ) -> Result<Applied, ProposeError> {
-        let is_outdated =
-            |applied: &Applied| matches!(applied, Applied::Refused(Refusal::Roster(RosterError::Outdated { .. })));
-        // Replicas of release 0.2.0 know the first entry only.
-        let applied = self.write(group, Verbatim::new(ControlEntry::Decided(decision.clone()))).await?;
-        if !is_outdated(&applied) || group.state.get().roster.clone().decide(&decision).is_err() {
-            return Ok(applied);
-        }
-        match self.write(group, Verbatim::new(ControlEntry::DecidedLate(decision))).await {
-            Err(ProposeError::Outdated(_)) => Ok(applied),
-            written => written,
-        }
+        self.write(group, Verbatim::new(ControlEntry::DecidedLate(decision))).await
     }
 
     /// While this node leads: logs what an owner told this node itself, and takes in live nodes that show an invitation.
@@ -111,17 +102,29 @@ impl Groups {
         }
     }
 
-    /// Names the first owners of a model that has none: whoever may deploy for its newest job, or else its voters. All
-    /// voters are invited.
+    /// Logs what a model of a former release lacks: its owners, and the form of today's weights.
     ///
     /// # Errors
-    /// When the entry is not logged.
-    pub(crate) async fn found_roster(&self, model: &ModelName, term: Term) -> Result<(), ProposeError> {
+    /// When an entry is not logged.
+    pub(crate) async fn upgrade_model(&self, model: &ModelName, term: Term) -> Result<(), ProposeError> {
         let group = self.group(model).ok_or_else(|| ProposeError::NoGroup(model.clone()))?;
         let state = group.state.get();
-        if !state.roster.is_empty() || state.model.is_none() || state.dropped {
+        if state.model.is_none() || state.dropped {
             return Ok(());
         }
+        if state.roster.is_empty() {
+            self.found_roster(&group, term).await?;
+        }
+        if state.layout == Layout::SingleFile {
+            self.propose_as(model, term, ControlEntry::ModelUpgraded).await?;
+        }
+        Ok(())
+    }
+
+    /// Names the first owners of a model that has none: whoever may deploy for its newest job, or else its voters. All
+    /// voters are invited.
+    async fn found_roster(&self, group: &Group, term: Term) -> Result<(), ProposeError> {
+        let (model, state) = (&group.model, group.state.get());
         let voters: BTreeSet<NodeId> = group.metrics().membership_config.voter_ids().collect();
         let deployers: BTreeSet<NodeId> = state.deployers().iter().copied().collect();
         let owners = if deployers.is_empty() { voters.clone() } else { deployers };

@@ -4,16 +4,14 @@
 use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 
 use futures::{Stream, TryStreamExt};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use starling_protocol::Term;
-use starling_protocol::codec::{decode_known, encode_for};
+use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{Applied, ControlEntry, ModelState, StepCommitted};
 
-use super::complete::Complete;
 use super::disk::{AppliedState, Disk, VALUE_LEN_BYTES_MAX};
 use super::type_config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::membership::Membership;
@@ -33,41 +31,19 @@ pub(super) struct StateMachine {
     state: Arc<ModelState>,
     feed: Sender<Arc<ModelState>>,
     snapshot: Arc<Mutex<Option<Snapshot>>>,
-    /// Whether the state lacks something that only newer releases know, see `complete.rs`.
-    incomplete: Arc<AtomicBool>,
 }
 
 impl StateMachine {
     /// The state machine as the store has it; `feed` gets the state, now and after each batch of entries.
     pub(super) async fn open(disk: Disk, feed: Sender<Arc<ModelState>>, mesh: Arc<Membership>) -> io::Result<Self> {
-        let verifier = mesh.clone();
-        let (incomplete, applied) = disk
-            .run(move |d| {
-                d.create()?;
-                Ok((d.read_again(verifier.verifier())?, d.applied()?))
-            })
-            .await?;
+        let applied = disk.run(|d| d.create().and_then(|()| d.applied())).await?;
         let state = Arc::new(applied.state);
         // A node that changed its branch has no state before the snapshot comes: readers keep the old one so long.
         if applied.last_applied.is_some() || feed.get().model.is_none() {
             feed.replace(state.clone());
         }
         let (last_applied, membership) = (applied.last_applied, applied.membership);
-        Ok(Self {
-            disk,
-            mesh,
-            last_applied,
-            membership,
-            state,
-            feed,
-            snapshot: Arc::default(),
-            incomplete: Arc::new(incomplete.into()),
-        })
-    }
-
-    /// Whether the state lacks something that only newer releases know, as it changes.
-    pub(super) fn incomplete(&self) -> Arc<AtomicBool> {
-        self.incomplete.clone()
+        Ok(Self { disk, mesh, last_applied, membership, state, feed, snapshot: Arc::default() })
     }
 
     fn applied(&self) -> AppliedState {
@@ -115,14 +91,6 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                     Applied::Yes
                 }
                 EntryPayload::Normal(payload) => {
-                    if !payload.0.is_known() && !self.incomplete.load(Ordering::Relaxed) {
-                        self.finish(&mut answers, &mut steps).await?;
-                        unsaved = 0;
-                        let before = self.applied();
-                        self.disk.run(move |d| d.keep_complete(before)).await?;
-                        self.incomplete.store(true, Ordering::Relaxed);
-                        tracing::warn!(entry = %payload, "the log has something that only newer releases know: update this node");
-                    }
                     let term = Term(entry.log_id.committed_leader_id().term);
                     // Copies the state once a batch, and of the consumed rollouts only the list of runs.
                     let answer = match payload.0.check_signature(self.mesh.verifier()) {
@@ -161,17 +129,14 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
     }
 
     async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: Vec<u8>) -> io::Result<()> {
-        let (state, knows_all): (ModelState, bool) = decode_known("snapshot", &snapshot, VALUE_LEN_BYTES_MAX)
+        let state: ModelState = decode("snapshot", &snapshot, VALUE_LEN_BYTES_MAX)
             .map_err(|e| io::Error::new(io::ErrorKind::InvalidData, e))?;
-        let complete =
-            (!knows_all).then(|| Complete::new(meta.last_log_id, meta.last_membership.clone(), snapshot.clone()));
         let applied = AppliedState {
             last_applied: meta.last_log_id,
             membership: meta.last_membership.clone(),
             state: state.clone(),
         };
-        self.disk.run(move |d| d.install(applied, complete.as_ref())).await?;
-        self.incomplete.store(!knows_all, Ordering::Relaxed);
+        self.disk.run(move |d| d.install(applied)).await?;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();
         self.state = Arc::new(state);
@@ -197,7 +162,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
     type SnapshotData = Vec<u8>;
 
     async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
-        let snapshot = Snapshot { meta: self.meta.clone(), snapshot: encode_for(&*self.state, 0) };
+        let snapshot = Snapshot { meta: self.meta.clone(), snapshot: encode(&*self.state) };
         let mut newest = self.newest.lock();
         // A snapshot from the leader may have come meanwhile.
         if newest.as_ref().is_none_or(|n| n.meta.last_log_id <= snapshot.meta.last_log_id) {

@@ -3,14 +3,12 @@
 use std::io;
 
 use openraft::EntryPayload;
-use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{Applied, ControlEntry};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::meeting::BranchSummary;
-use starling_protocol::wire::{Ask, CALL_LEN_BYTES_MAX, LeaderReply, ModelsCall, ModelsReply, Service};
+use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{NodeId, Term};
 use starling_storage::blobs;
-use starling_transport::CallError;
 
 use super::disk::{Disk, failed};
 use super::errors::MemberError;
@@ -22,8 +20,6 @@ use super::groups::Groups;
 pub(super) struct Rival {
     pub(super) node: NodeId,
     pub(super) summary: BranchSummary,
-    /// Whether it runs release 0.5.0, which compares nothing and follows any invitation to a greater branch.
-    pub(super) is_outdated: bool,
 }
 
 impl Rival {
@@ -90,32 +86,14 @@ impl Groups {
         node: NodeId,
         pause: bool,
     ) -> Result<Option<Rival>, MemberError> {
-        let reply = self.ask_member(group, node, Ask::Meet { branch: group.lineage.branch, pause }).await;
-        let is_outdated = matches!(reply, Err(MemberError::Call(CallError::Unknown { .. })));
-        let summary = match reply {
-            Ok(LeaderReply::Summary(summary)) => summary.map(|summary| *summary),
-            Ok(other) => return Err(MemberError::UnexpectedReply(Box::new(other))),
-            Err(_) if is_outdated => self.summary_of_outdated(group, node).await?,
-            Err(error) => return Err(error),
-        };
+        let reply = self.ask_member(group, node, Ask::Meet { branch: group.lineage.branch, pause }).await?;
+        let LeaderReply::Summary(summary) = reply else { return Err(MemberError::UnexpectedReply(Box::new(reply))) };
         let Some(mut summary) = summary.filter(|it| it.lineage.branch != group.lineage.branch) else { return Ok(None) };
         let own_roster = &group.state.get().roster;
         if !own_roster.is_empty() && !summary.roster.is_empty() && summary.roster.id != own_roster.id {
             return Err(MemberError::OtherModel);
         }
         summary.leader.take_if(|leader| !self.is_authorized(group, *leader));
-        Ok(Some(Rival { node, summary, is_outdated }))
-    }
-
-    async fn summary_of_outdated(&self, group: &Group, node: NodeId) -> Result<Option<BranchSummary>, MemberError> {
-        let status = match self.ask_member(group, node, Ask::Status).await? {
-            LeaderReply::Status(status) if !status.voters.is_empty() => status,
-            LeaderReply::Status(_) | LeaderReply::NotLeader(_) => return Ok(None),
-            other => return Err(MemberError::UnexpectedReply(Box::new(other))),
-        };
-        let question = encode(&ModelsCall::Roster(group.model.clone())).into();
-        let reply = self.transport.call(node, Service::Models, question, self.config.propose_timeout).await?;
-        let reply: ModelsReply = decode("models reply", &reply, CALL_LEN_BYTES_MAX)?;
-        Ok(Some(BranchSummary::of_status(*status, reply.roster.unwrap_or_default())))
+        Ok(Some(Rival { node, summary: *summary }))
     }
 }

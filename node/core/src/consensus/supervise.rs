@@ -19,8 +19,6 @@ use crate::runtime::blocking;
 
 /// Reason of a node that does not lead because its device cannot hold the trainer.
 const TOO_SMALL: &str = "it cannot train the model, and another server can";
-/// Reason of a node whose state lacks something.
-const OUTDATED: &str = "its release does not know all of the model's log: update it";
 /// Reason of a node that has no say for the model.
 pub(super) const NO_SAY: &str = "only invited nodes vote and lead, and this one is not, or was shut out";
 /// Reason of a witness, which never leads.
@@ -150,8 +148,6 @@ impl Groups {
             Some(WITNESS.to_owned())
         } else if !group.is_empty() && !self.is_authorized(group, self.node) {
             Some(NO_SAY.to_owned())
-        } else if group.incomplete.load(Ordering::Relaxed) {
-            Some(OUTDATED.to_owned())
         } else if self.is_too_small(self.node, group) {
             Some(TOO_SMALL.to_owned())
         } else {

@@ -20,6 +20,8 @@ pub(super) struct Survey {
     pub(super) voters: BTreeSet<NodeId>,
     /// Voters that have no say any more.
     pub(super) outcasts: BTreeSet<NodeId>,
+    /// Voters that run with another protocol number.
+    pub(super) of_other_protocol: BTreeSet<NodeId>,
     /// Live members with a say that are not in another branch, each with its state or the error of its call.
     pub(super) others: BTreeMap<NodeId, Result<MemberState, MemberError>>,
 }
@@ -81,6 +83,14 @@ impl Survey {
         // The wait is for voters that may come back. Where an owner shut a majority out, nobody can.
         let asked = asked || self.voters.difference(&self.outcasts).count() <= self.voters.len() / 2;
         if !asked {
+            // They are not lost, and may be a majority that trains on. One of two branches would be set aside later.
+            if !self.of_other_protocol.is_empty() {
+                let voters: Vec<String> = self.of_other_protocol.iter().map(NodeId::short).collect();
+                return wait(format!(
+                    "no new generation is opened while these voters run another release: {}. Upgrade the older nodes",
+                    voters.join(", ")
+                ));
+            }
             if let Some((never, _)) = everyone().find(|(_, s)| s.willing_in_ms.is_none()) {
                 let who = if never == self.node { "this node".to_owned() } else { never.short() };
                 return wait(format!("a new generation is held back by {who}, whose generation-after is never"));
@@ -133,7 +143,8 @@ mod tests {
     /// Node 1 of five voters, with the others that it reaches.
     fn survey(own: MemberState, others: &[(u8, MemberState)]) -> Survey {
         let others = others.iter().map(|(n, s)| (id(*n), Ok(s.clone()))).collect();
-        Survey { node: id(1), own, voters: (1..=5).map(id).collect(), outcasts: BTreeSet::new(), others }
+        let (outcasts, of_other_protocol) = Default::default();
+        Survey { node: id(1), own, voters: (1..=5).map(id).collect(), outcasts, of_other_protocol, others }
     }
 
     fn why(s: &Survey) -> String {
@@ -195,6 +206,13 @@ mod tests {
         assert!(why(&s).contains("in 31s"), "3 may come back: {}", why(&s));
         s.outcasts.insert(id(3));
         assert_eq!(s.decision(false), Decision::Open { survivors: 2, known: 0 });
+    }
+
+    #[test]
+    fn only_an_operator_opens_a_generation_while_a_voter_runs_another_release() {
+        let s = Survey { of_other_protocol: [id(4)].into(), ..survey(member(7, 20), &[]) };
+        assert!(why(&s).contains("these voters run another release: 04040404"), "{}", why(&s));
+        assert_eq!(s.decision(true), Decision::Open { survivors: 1, known: 0 });
     }
 
     #[test]

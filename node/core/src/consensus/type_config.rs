@@ -9,8 +9,7 @@ use starling_protocol::{NodeId, StoreId};
 
 use crate::runtime::ScopedRuntime;
 
-/// The payload of a log entry: a [`ControlEntry`] with the one-line text that openraft's own log lines need. It stays
-/// as its leader wrote it, so that replicas of older releases lose nothing of it.
+/// The payload of a log entry: a [`ControlEntry`] with the one-line text that openraft's own log lines need.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct LogPayload(pub Verbatim<ControlEntry>);
@@ -37,9 +36,8 @@ impl fmt::Display for LogPayload {
             ControlEntry::SetAsideDeleted { name } => write!(f, "{name} deleted"),
             ControlEntry::CheckpointKept { version, .. } => write!(f, "version {version} kept"),
             ControlEntry::StopRecorded { job, by } => write!(f, "job {job} was stopped by {by}"),
-            ControlEntry::Newer => f.write_str("an entry of a newer release"),
             ControlEntry::JobFailed { job, cause } => write!(f, "job {job} failed: {cause}"),
-            ControlEntry::JobEnded { job, end } => write!(f, "job {job} ended: {end:?}"),
+            ControlEntry::JobEnded { job, end, .. } => write!(f, "job {job} ended: {end:?}"),
             ControlEntry::AgentOrdered(signed) => write!(f, "deployments changed by {}", signed.by()),
             ControlEntry::AgentWithdrawn { bundle, .. } => write!(f, "agent {bundle} withdrawn"),
             ControlEntry::AgentPromoted { bundle } => write!(f, "agent {bundle} promoted"),

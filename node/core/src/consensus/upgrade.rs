@@ -1,19 +1,25 @@
-//! Stores of former formats: their values are rewritten in today's form, so that a later release need not know the old
-//! one.
+//! Migrates the consensus data of a former release's store, before Raft starts.
 //!
-//! Both forms are read, so an upgrade that was cut off leaves a store that works, and goes on at the next start.
+//! Each migration is a pure function of the stored values, and keeps every index, term and vote, so replicas stay equal.
+//! One that is cut off leaves a store that works, and goes on at the next start.
 
 use std::io;
 
-use serde::{Serialize, de::DeserializeOwned};
-use starling_protocol::codec::stored::{decode, encode, is_plain};
-use starling_protocol::{Lineage, NodeId, PolicyVersion, RolloutId};
-use starling_storage::schema::{PLAIN_VALUES_KEY, successor};
+use openraft::EntryPayload;
+use serde::{Deserialize, Serialize, de::DeserializeOwned};
+use starling_protocol::codec::{
+    self,
+    stored::{decode, encode, is_plain},
+};
+use starling_protocol::control::{Applied, ControlEntry, ModelState};
+use starling_protocol::signed::Verifier;
+use starling_protocol::{Lineage, NodeId, PolicyVersion, RolloutId, Term};
+use starling_storage::schema::{PLAIN_VALUES_KEY, raft_meta_key, successor};
 use starling_storage::steps::StoredStep;
-use starling_storage::{Batch, Durability, Family, KeyValue, RaftMeta, Store};
+use starling_storage::{Batch, Durability, Family, KeyValue, RaftMeta, SharedStore, Store, raft_log};
 
-use super::disk::{AppliedState, VALUE_LEN_BYTES_MAX, corrupt, failed};
-use super::type_config::{Entry, LogId, Vote};
+use super::disk::{AppliedState, Disk, VALUE_LEN_BYTES_MAX, corrupt, failed};
+use super::type_config::{Entry, LogId, StoredMembership, Vote};
 
 /// Values in a batch: a step's may have some megabytes.
 pub const UPGRADE_ROWS: usize = 64;
@@ -23,7 +29,63 @@ pub const UPGRADE_ROWS: usize = 64;
 ///
 /// # Errors
 /// When the store cannot be read or written, or a value not be decoded; what was rewritten stays so.
-pub fn upgrade(store: &dyn Store, rows: usize, mut wrote: impl FnMut(usize, usize)) -> io::Result<usize> {
+pub fn upgrade(
+    store: &SharedStore,
+    verifier: &dyn Verifier,
+    rows: usize,
+    mut wrote: impl FnMut(usize, usize),
+) -> io::Result<usize> {
+    let mut rewritten = rewrite_plain_values(&**store, rows, &mut wrote)?;
+    for model in raft_log::groups(&**store).map_err(failed)? {
+        let disk = Disk::new(store.clone(), model);
+        if let Some(complete) = disk.meta(RaftMeta::Complete)? {
+            disk.apply_again(complete, verifier)?;
+            rewritten += 1;
+            wrote(rewritten, rewritten);
+        }
+    }
+    Ok(rewritten)
+}
+
+/// A replica before release 0.7.0 went on past entries that it did not know. It kept this state from before the first of
+/// them, and the log from there on.
+#[derive(Deserialize)]
+struct Complete {
+    _revision: u32,
+    last_applied: Option<LogId>,
+    _membership: StoredMembership,
+    /// The encoded [`ModelState`].
+    #[serde(with = "serde_bytes")]
+    state: Vec<u8>,
+}
+
+impl Disk {
+    /// Replaces the applied state by the one that the same entries make of `complete`, in one write.
+    fn apply_again(&self, complete: Complete, verifier: &dyn Verifier) -> io::Result<()> {
+        let mut state: ModelState =
+            codec::decode("state", &complete.state, VALUE_LEN_BYTES_MAX).map_err(|e| corrupt("state", e))?;
+        state.consumed = self.consumed_of(&state)?;
+        let applied = self.applied()?;
+        let [from, to] = [complete.last_applied, applied.last_applied].map(|last| last.map_or(0, |id| id.index + 1));
+        let mut batch = Batch::new();
+        for entry in self.entries(from, to, usize::MAX)? {
+            let EntryPayload::Normal(payload) = entry.payload else { continue };
+            let term = Term(entry.log_id.committed_leader_id().term);
+            let is_applied =
+                payload.0.check_signature(verifier).is_ok() && state.apply(term, &payload.0) == Applied::Yes;
+            if let (true, ControlEntry::StepCommitted(step)) = (is_applied, payload.0.into_inner()) {
+                self.put_step(&mut batch, &step, term)?;
+            }
+        }
+        state.consumed = Default::default();
+        self.log.put_meta_in(&mut batch, RaftMeta::AppliedState, &encode(&AppliedState { state, ..applied }));
+        batch.delete(Family::RaftMeta, raft_meta_key(self.group(), RaftMeta::Complete.name()));
+        self.write(|log| log.store().write(batch, Durability::Synced))
+    }
+}
+
+/// The values of store format 6 are plain postcard, which cannot grow. Both forms are read.
+fn rewrite_plain_values(store: &dyn Store, rows: usize, mut wrote: impl FnMut(usize, usize)) -> io::Result<usize> {
     if store.get(Family::Meta, PLAIN_VALUES_KEY).map_err(failed)?.is_none() {
         return Ok(0);
     }
@@ -99,3 +161,7 @@ fn again<T: Serialize + DeserializeOwned>(value: &[u8]) -> io::Result<Vec<u8>> {
     let read: T = decode(what, value, VALUE_LEN_BYTES_MAX).map_err(|e| corrupt(what, e))?;
     Ok(encode(&read))
 }
+
+#[cfg(test)]
+#[path = "upgrade_tests.rs"]
+mod tests;

@@ -83,8 +83,6 @@ impl Groups {
         let mut situation = self.picture(group, self.node);
         situation.gone = self.sightings.lock().gone(now, self.config.remove_after);
         situation.steady = self.sightings.lock().steady(now, self.config.add_after);
-        // A server of a former release would keep every group awake that it joins.
-        situation.steady.retain(|node| !self.needs_heartbeats(*node));
         situation.caught_up.retain(|node| self.is_near_enough(*node));
         situation.draining.extend(self.resigning(group));
         plan(&situation).is_some()

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 /// A server that has so many models loaded keeps no further one that is not in use.
 pub(super) const LOADED_MAX: usize = 16;
 /// The limit for models that are in use. A node's record has room for about so many.
-pub(super) const IN_USE_MAX: usize = 96;
+const IN_USE_MAX: usize = 96;
 
 /// How much a model is asked for outside of jobs, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,8 +118,8 @@ fn joined(present: &[ModelNeed], more: &[ModelNeed]) -> Vec<ModelNeed> {
 }
 
 impl Admitted {
-    /// `claims` are sorted by their demand. Idle models are admitted while there are fewer than `loaded_max` in all.
-    pub(super) fn decide(claims: &[Claim], loaded_max: usize, fit_together: impl Fn(&[ModelNeed]) -> bool) -> Self {
+    /// `claims` are sorted by their demand. Idle models are admitted while there are fewer than [`LOADED_MAX`] in all.
+    pub(super) fn decide(claims: &[Claim], fit_together: impl Fn(&[ModelNeed]) -> bool) -> Self {
         let fits = |needs: &[ModelNeed]| needs.len() <= 1 || needs.len() <= IN_USE_MAX && fit_together(needs);
         let mut admitted = Self::default();
         let last_job = admitted.add_jobs(claims, &fits);
@@ -133,7 +133,7 @@ impl Admitted {
             let is_decided = admitted.get(&claim.model).is_some() || admitted.waits.contains_key(&claim.model);
             let Some(need) = claim.need.as_ref().filter(|_| !is_decided) else { continue };
             let is_in_use = claim.demand <= Demand::Awaited;
-            let limit = if is_in_use { of_jobs + loaded_max } else { loaded_max };
+            let limit = if is_in_use { of_jobs + LOADED_MAX } else { LOADED_MAX };
             let need = ModelNeed { is_idle: claim.demand == Demand::Idle, ..need.clone() };
             let is_added = admitted.needs.len() < limit && admitted.add(&[need], &fits);
             if is_in_use && !is_added {
@@ -247,7 +247,7 @@ mod tests {
     /// The admitted models and the waits. A trainer takes as much as its model.
     fn decide(claims: &[Claim], free_bytes: u64) -> (String, Vec<String>) {
         let bytes = |need: &ModelNeed| need.served_bytes << u8::from(need.trainer.is_some());
-        let admitted = Admitted::decide(claims, LOADED_MAX, |all| all.iter().map(bytes).sum::<u64>() <= free_bytes);
+        let admitted = Admitted::decide(claims, |all| all.iter().map(bytes).sum::<u64>() <= free_bytes);
         let models = admitted.needs.iter().map(|need| need.outlook.model.as_ref().unwrap().as_str());
         (models.collect(), admitted.waits.iter().map(|(model, why)| format!("{model}: {why}")).collect())
     }

@@ -59,13 +59,13 @@ impl Hosting {
                 self.set_fitness(model, Fitness::Unknown, &trainer);
                 drop(spawn(self.clone().measure(model.clone(), trainer)));
             }
-            (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, false) => {
+            (Fitness::Unknown | Fitness::Trains { .. }, false) => {
                 if state.running_job().is_some() {
                     tracing::warn!(%model, ?memory, "the device is too small for the job's trainer");
                 }
                 self.set_fitness(model, Fitness::TooSmall, &trainer);
             }
-            (Fitness::TooSmall, false) | (Fitness::Unknown | Fitness::Trains { .. } | Fitness::Newer, true) => {}
+            (Fitness::TooSmall, false) | (Fitness::Unknown | Fitness::Trains { .. }, true) => {}
         }
     }
 

@@ -26,8 +26,6 @@ const STOP_AFTER_END: Duration = Duration::from_secs(5);
 const PROGRESS_AFTER: Duration = Duration::from_secs(1);
 /// Most alternatives reported for one token.
 const TOP_LOGPROBS_MAX: u8 = 20;
-/// The most steps by which an episode's oldest version lies before the step that trains it.
-const STALENESS_MAX: u32 = 8;
 pub(super) const NO_VISION: &str = "this server's engine takes no images";
 
 impl Hosting {
@@ -44,7 +42,7 @@ impl Hosting {
     ) -> Result<(), GenerateFrame> {
         let refuse = |retryable, reason: String| GenerateFrame::Failed { retryable, reason };
         let _place = match strangers::limit(services, from, &mut req).await? {
-            true => match reporting(self.places.take(from), Delay::RequesterLimit, &req, (send, recv)).await {
+            true => match reporting(self.places.take(from), Delay::RequesterLimit, (send, recv)).await {
                 None => return Ok(()),
                 place => place,
             },
@@ -59,8 +57,7 @@ impl Hosting {
         }
         let mut images = Vec::new();
         if !req.images.is_empty() {
-            let Some(fetched) = reporting(fetch_images(services, from, &req), Delay::Queued, &req, (send, recv)).await
-            else {
+            let Some(fetched) = reporting(fetch_images(services, from, &req), Delay::Queued, (send, recv)).await else {
                 return Ok(());
             };
             images = fetched?;
@@ -74,8 +71,8 @@ impl Hosting {
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
         let (delays, mut delayed) = mpsc::channel(1);
         let priority = match hosted.engine.shares_queue() {
-            true => relative_priority(req.priority, req.tie_break, hosted.version),
-            false => req.queue_priority(),
+            true => relative_priority(req.priority, hosted.version),
+            false => req.priority,
         };
         let sampling = SamplingParams {
             temperature: req.temperature,
@@ -102,7 +99,7 @@ impl Hosting {
         };
         drop(hosted);
         // The refusal sends the caller to another server. If all are full, this report lets it wait as long as in a queue.
-        if req.wants_progress && matches!(queued, Err(EngineError::Busy { .. })) {
+        if matches!(queued, Err(EngineError::Busy { .. })) {
             let _caller_is_gone = send.send(encode(&GenerateFrame::Progress(Delay::Queued)).into()).await;
         }
         queued.map_err(|e| refuse(e.is_retryable(), e.to_string()))?;
@@ -163,7 +160,7 @@ impl Hosting {
                         }
                     }
                 }
-                Some(delay) = delayed.recv(), if req.wants_progress => {
+                Some(delay) = delayed.recv() => {
                     if last_frame.elapsed() >= PROGRESS_AFTER {
                         last_frame = Instant::now();
                         if send.send(encode(&GenerateFrame::Progress(delay)).into()).await.is_err() {
@@ -189,7 +186,7 @@ impl Hosting {
                 biased;
                 _gone = recv.recv() => return None,
                 changed = changes.changed() => changed.ok()?,
-                () = sleep(PROGRESS_AFTER), if req.wants_progress => {
+                () = sleep(PROGRESS_AFTER) => {
                     send.send(encode(&GenerateFrame::Progress(Delay::Loading)).into()).await.ok()?;
                 }
             }
@@ -206,21 +203,16 @@ impl Hosting {
     }
 }
 
-/// [`Generate::queue_priority`] counted from the `served` version, so that the youngest job does not always go first.
-fn relative_priority(priority: u32, tie_break: u8, served: PolicyVersion) -> u32 {
-    let step = match priority {
-        0 => return 0,
-        1 => 1 + u32::from(tie_break),
-        later => later.saturating_add(STALENESS_MAX),
-    };
-    step.saturating_sub(u32::try_from(served.steps()).unwrap_or(u32::MAX)).max(1)
+/// [`Generate::priority`] counted from the `served` version, so that the youngest job does not always go first.
+fn relative_priority(priority: u32, served: PolicyVersion) -> u32 {
+    let served = u32::try_from(served.steps()).unwrap_or(u32::MAX);
+    if priority == 0 { 0 } else { priority.saturating_sub(served).max(1) }
 }
 
 /// Awaits `work`, and tells the caller of the `delay` meanwhile. `None` if the caller goes away first.
 async fn reporting<T>(
     work: impl Future<Output = T>,
     delay: Delay,
-    req: &Generate,
     (send, recv): (&mut dyn FrameSend, &mut dyn FrameRecv),
 ) -> Option<T> {
     let sending = tokio::sync::Mutex::new(());
@@ -244,7 +236,7 @@ async fn reporting<T>(
         biased;
         _gone = recv.recv() => None,
         done = work => Some(done),
-        () = report, if req.wants_progress => None,
+        () = report => None,
     }
 }
 
@@ -360,9 +352,8 @@ mod tests {
 
     #[test]
     fn jobs_of_any_age_have_equal_priorities_and_their_steps_keep_their_order() {
-        assert_eq!(relative_priority(20, 21, PolicyVersion(20)), relative_priority(900, 255, PolicyVersion(900)));
-        let queue = [(0, 0), (1, 3), (1, 8), (2, 9), (3, 10)];
-        let priorities = queue.map(|(priority, tie_break)| relative_priority(priority, tie_break, PolicyVersion(3)));
+        assert_eq!(relative_priority(22, PolicyVersion(20)), relative_priority(902, PolicyVersion(900)));
+        let priorities = [0, 4, 5, 9, 300].map(|priority| relative_priority(priority, PolicyVersion(3)));
         assert!(priorities.is_sorted_by(|a, b| a < b), "{priorities:?}");
     }
 }

@@ -1,6 +1,6 @@
 //! Loading and unloading on demand: gathers the models' claims, and carries out what `admission` decides.
 
-use super::admission::{Admitted, Claim, Demand, IN_USE_MAX, LOADED_MAX};
+use super::admission::{Admitted, Claim, LOADED_MAX};
 use super::candidate::{Candidate, LoadDecision};
 use super::following::Duty;
 use super::{Hosting, LOOK_EVERY};
@@ -9,7 +9,6 @@ use crate::watch;
 use starling_compute::DevicePermit;
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
-use starling_protocol::wire::MEETING_REVISION;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,13 +21,13 @@ pub(super) struct Candidates {
     services: Option<Services>,
     pub(super) all: BTreeMap<ModelName, Candidate>,
     /// The claims and the limit from which `admitted` follows.
-    basis: (Vec<Claim>, usize),
+    basis: Vec<Claim>,
     pub(super) admitted: Admitted,
 }
 
 impl Candidates {
     pub(super) fn is_needed_by_job(&self, model: &ModelName) -> bool {
-        let mut jobs = self.basis.0.iter().filter_map(|claim| Some((&claim.model, claim.job.as_ref()?)));
+        let mut jobs = self.basis.iter().filter_map(|claim| Some((&claim.model, claim.job.as_ref()?)));
         jobs.any(|(own, job)| own == model || job.helpers.contains(model) || job.partners.contains(model))
     }
 
@@ -46,12 +45,6 @@ fn has_few_models(services: &Services) -> bool {
     let exists = |model: &ModelName| services.groups.state(model).is_some_and(|state| !state.borrow().dropped);
     services.groups.models().into_iter().filter(exists).nth(LOADED_MAX).is_none()
         && services.models.list().len() <= LOADED_MAX
-}
-
-/// Whether an invited node runs a release that asks only for models that are loaded.
-fn has_older_node(services: &Services) -> bool {
-    let is_older = |node| services.membership.of_record(node, |record| record.revision < MEETING_REVISION);
-    services.membership.live().into_iter().any(|node| is_older(node) == Some(true) && services.invited.has(node))
 }
 
 impl Hosting {
@@ -92,8 +85,6 @@ impl Hosting {
     fn admit_among(&self, candidates: &mut Candidates) {
         let Some(services) = candidates.services.clone() else { return };
         let is_paused = self.paused.get();
-        let may_unload = candidates.all.len() > LOADED_MAX || candidates.all.values().any(|it| !it.is_kept);
-        let keeps_all = may_unload && has_older_node(&services);
         let mut claims = Vec::new();
         for (model, candidate) in &mut candidates.all {
             let had_job = candidate.job_id().is_some();
@@ -104,16 +95,12 @@ impl Hosting {
             let has_requests = self.models.lock().get(model).is_some_and(|hosted| hosted.engine.queue() > 0);
             let mut claim = candidate.claim(&services, has_requests);
             claim.need.take_if(|_| is_paused);
-            if keeps_all {
-                claim.demand = claim.demand.min(Demand::Idle);
-            }
             claims.push(((claim.demand, !candidate.is_admitted(), Reverse(candidate.used_at)), claim));
         }
         claims.sort_by_key(|(order, _)| *order);
         let claims: Vec<Claim> = claims.into_iter().map(|(_, claim)| claim).collect();
-        let basis = (claims, if keeps_all { IN_USE_MAX } else { LOADED_MAX });
-        if basis != candidates.basis {
-            let admitted = Admitted::decide(&basis.0, basis.1, |needs| self.compute.fits_together(needs));
+        if claims != candidates.basis {
+            let admitted = Admitted::decide(&claims, |needs| self.compute.fits_together(needs));
             if admitted.needs != candidates.admitted.needs {
                 self.compute.reserve(&admitted.needs);
             }
@@ -121,9 +108,9 @@ impl Hosting {
                 self.change(|_| ());
             }
             candidates.admitted = admitted;
-            candidates.basis = basis;
+            candidates.basis = claims;
         }
-        for Claim { model, need, .. } in &candidates.basis.0 {
+        for Claim { model, need, .. } in &candidates.basis {
             let Some(candidate) = candidates.all.get_mut(model) else { continue };
             let place = if candidates.admitted.get(model).is_some() {
                 LoadDecision::Admitted

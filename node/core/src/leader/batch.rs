@@ -15,7 +15,6 @@ use starling_protocol::judge::Judging;
 use starling_protocol::ledger::{AcceptedRollout, TrainingBatch};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::{Rollout, Turn};
-use starling_protocol::sampling::is_tempered;
 use starling_protocol::step::{EqualRewardsCause, NAMES_MAX, RolloutFigures, RolloutStats, StepEngines, most_frequent};
 use starling_protocol::timeline::fork_causes;
 use starling_protocol::{NodeId, PolicyVersion};
@@ -155,14 +154,6 @@ fn behaviour(rollout: &Rollout, timeline: usize, mut logprobs: Vec<f32>) -> (Vec
         }
     }
     (logprobs, temperatures)
-}
-
-/// Whether a completion trains at temperature 1 only because its server or gateway runs an older release.
-pub(crate) fn lacks_tempered_logprobs(batch: &TrainingBatch) -> bool {
-    let mut turns = scored(batch).flat_map(|(r, _)| &r.rollout.turns);
-    turns.any(|turn| {
-        is_tempered(turn.temperature) && turn.parts().any(|(_, it)| it.tempered.is_none() && it.vouched_for.is_none())
-    })
 }
 
 /// The advantage of all trained tokens of a timeline, or of each.

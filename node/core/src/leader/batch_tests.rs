@@ -207,12 +207,11 @@ fn each_turn_trains_at_the_temperature_of_its_signed_logprobs() {
         let episode = |n: u8| rollout(n, n.into(), vec![timeline(7, 6, 5)], turns.clone());
         batch_of(algorithm.advantage.clone(), vec![vec![episode(0), episode(1)]])
     };
-    // The last turn is greedy, at temperature 1, or from an older release.
-    for (last, lacks) in [(0.0, false), (1.0, false), (0.6, true)] {
+    // The last turn is greedy, at temperature 1, or stored by release 0.2.0.
+    for last in [0.0, 1.0, 0.6] {
         let sample = samples_of(&batch(last), &algorithm, &Unproven::new()).remove(0);
         assert_eq!(sample.temperatures, [1.0, 0.6, 0.6, 1.3, 1.3, 1.0, 1.0]);
         assert_eq!(sample.behaviour_logprobs, [0.0, -0.5, -0.25, -2.0, -3.0, -1.0, -1.0]);
-        assert_eq!(lacks_tempered_logprobs(&batch(last)), lacks);
     }
 }
 

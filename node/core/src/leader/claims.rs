@@ -19,7 +19,7 @@ const KEPT_OUT: (Duration, Duration) = (Duration::from_secs(5), Duration::from_m
 pub(super) struct Claim {
     pub(super) want: u32,
     pub(super) ahead: u32,
-    pub(super) stocked: u32,
+    pub(super) block: Vec<SignedLease>,
     pub(super) running: Vec<SignedLease>,
     pub(super) deployed: bool,
     pub(super) time_limit_s: Option<u32>,
@@ -30,7 +30,7 @@ impl Leader {
     pub(crate) fn on_denied(&self, ask: JobAsk, denied: &Denied) -> LeaderReply {
         let why = if denied.why.level == Level::ShutOut { WaitReason::ShutOut } else { WaitReason::NoStrangers };
         let running = match ask {
-            JobAsk::Claim { running, .. } => running,
+            JobAsk::Claim { running, block, .. } => [running, block].concat(),
             JobAsk::ClaimForTask | JobAsk::ClaimGroup => Vec::new(),
             JobAsk::Collection { .. } => return LeaderReply::Collection(Err(why)),
             JobAsk::Announce { .. }
@@ -86,15 +86,15 @@ impl Leader {
         claim: Claim,
     ) -> LeaderReply {
         let agents = if claim.deployed { self.agent_offer().map(Box::new) } else { None };
+        let begun: Vec<EpisodeId> = claim.running.iter().map(|lease| lease.held.episode).collect();
+        let stocked = claim.block.len();
+        let held: Vec<SignedLease> = claim.running.into_iter().chain(claim.block).collect();
         let Some(open) = open else {
             // Leases of the former term go on: the ledger takes them over when they are renewed once it is there. Those
             // of a job that was stopped do not: their clients have others to run.
-            let (revoked, wait) = (stopped(state, &claim.running), Some(self.why_closed()));
+            let (revoked, wait) = (stopped(state, &held), Some(self.why_closed()));
             return LeaderReply::Assigned { assignments: Vec::new(), revoked, wait, retry_ms: 0, agents };
         };
-        if let Some(refusal) = self.refuse_outdated(open, from, &claim.running) {
-            return refusal;
-        }
         if claim.deployed {
             open.trials.note_runner(now, from);
         }
@@ -104,14 +104,11 @@ impl Leader {
             (false, false) => None,
         };
         let want = if held_back.is_some() { 0 } else { claim.want as usize };
-        let outside_block = claim.running.iter().rev().skip(claim.stocked as usize);
-        let begun: Vec<EpisodeId> = outside_block.map(|lease| lease.held.episode).collect();
-        let (running, mut revoked) = self.renewable(&open.ledger, from, claim.running);
+        let (running, mut revoked) = self.renewable(&open.ledger, from, held);
         let ClaimReply { assignments, revoked: lost, wait } = match self.slots_of_stranger(state, from) {
             Some(slots) => open.ledger.handle_untrusted_claim(now, from, slots, want, &running),
             None => {
                 let running: Vec<HeldLease> = running.iter().map(|lease| lease.held.clone()).collect();
-                let stocked = claim.stocked as usize;
                 let mut reply = open.ledger.handle_claim(now, from, want, stocked, &running);
                 if reply.assignments.len() == want.min(CLAIM_MAX) && held_back.is_none() {
                     let ahead = (claim.ahead as usize).min(CLAIM_MAX);
@@ -146,17 +143,20 @@ impl Leader {
     ) -> LeaderReply {
         match open {
             Some(open) if self.slots_of_stranger(state, from).is_none() => {
-                if let Some(refusal) = self.refuse_outdated(open, from, &[]) {
-                    return refusal;
-                }
                 self.note_claimed();
                 let given = open.ledger.handle_group_claim(now, from);
                 let (assignments, wait) = given.map_or_else(|why| (Vec::new(), Some(why)), |given| (given, None));
                 LeaderReply::Assigned { assignments, revoked: Vec::new(), wait, retry_ms: 0, agents: None }
             }
             open => {
-                let one =
-                    Claim { want: 1, ahead: 0, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
+                let one = Claim {
+                    want: 1,
+                    ahead: 0,
+                    block: Vec::new(),
+                    running: Vec::new(),
+                    deployed: false,
+                    time_limit_s: None,
+                };
                 self.on_claim((now, from), state, open, one)
             }
         }
@@ -172,11 +172,6 @@ impl Leader {
         let Some(open) = open.filter(|open| open.ledger.job().spec.has_callers_tasks()) else {
             return (Vec::new(), Some(self.why_no_callers()));
         };
-        match self.refuse_outdated(open, from, &[]) {
-            Some(LeaderReply::Assigned { wait, .. }) => return (Vec::new(), wait),
-            Some(_) => return (Vec::new(), Some(WaitReason::Newer)),
-            None => {}
-        }
         self.note_claimed();
         let reply = match self.slots_of_stranger(state, from) {
             Some(slots) => open.ledger.handle_untrusted_claim(now, from, slots, 1, &[]),

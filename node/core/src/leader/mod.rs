@@ -336,8 +336,8 @@ impl Leader {
         let runs = |o: &&mut OpenJob| state.running_job().is_some_and(|j| j.job == o.ledger.job().job);
         let open = open.as_mut().filter(|o| o.term == view.term).filter(runs);
         Some(match ask {
-            JobAsk::Claim { want, ahead, stocked, running, deployed, time_limit_s } => {
-                let claim = Claim { want, ahead, stocked, running, deployed, time_limit_s };
+            JobAsk::Claim { want, ahead, block, running, deployed, time_limit_s } => {
+                let claim = Claim { want, ahead, block, running, deployed, time_limit_s };
                 self.on_claim((now, from), &state, open, claim)
             }
             JobAsk::Announce { rollouts } => {

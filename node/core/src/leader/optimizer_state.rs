@@ -15,7 +15,6 @@ use crate::task::Task;
 use parking_lot::Mutex;
 use starling_compute::{ComputeError, Saved};
 use starling_protocol::control::{Applied, ControlEntry, ModelState};
-use starling_protocol::manifest::Layout;
 use starling_protocol::words::count;
 use starling_protocol::{JobId, NodeId, PolicyVersion, Term};
 use starling_storage::files::FilesWriter;
@@ -117,12 +116,7 @@ type Written = oneshot::Receiver<Result<FilesWriter, ComputeError>>;
 
 impl Leader {
     /// Copies the state after `version`, a committed step, to a second node and tells the log. Returns at once.
-    pub(super) fn copy_state(
-        self: &Arc<Self>,
-        (term, version): (Term, PolicyVersion),
-        written: Written,
-        layout: Layout,
-    ) {
+    pub(super) fn copy_state(self: &Arc<Self>, (term, version): (Term, PolicyVersion), written: Written) {
         self.copying.is_on.store(true, Ordering::Relaxed);
         let on_its_way = OnItsWay(self.clone(), Instant::now());
         *self.copying.task.lock() = Some(Task::spawn(async move {
@@ -130,7 +124,7 @@ impl Leader {
             let copied = tokio::select! {
                 biased;
                 () = leader.context.shutdown.cancelled() => return,
-                copied = async { copy(leader, (term, version), until_written(written).await?, layout, None).await } => copied,
+                copied = async { copy(leader, (term, version), until_written(written).await?, None).await } => copied,
             };
             if let Err(why) = copied {
                 tracing::warn!(model = %leader.model, %version, %why, "the optimizer's state was not kept");
@@ -168,7 +162,7 @@ impl Leader {
         }
         // An earlier copy would only compete for the uplink.
         drop(self.copying.task.lock().take());
-        let copied = async { copy(self, (term, version), written.await?, state.layout, next_leader).await };
+        let copied = async { copy(self, (term, version), written.await?, next_leader).await };
         match timeout(limit, Box::pin(copied)).await {
             Ok(Ok(())) => {}
             Ok(Err(why)) => tracing::warn!(%model, %version, %why, "the optimizer's state was not kept"),
@@ -192,11 +186,10 @@ async fn copy(
     leader: &Leader,
     (term, version): (Term, PolicyVersion),
     written: FilesWriter,
-    layout: Layout,
     next_leader: Option<NodeId>,
 ) -> Result<(), TermError> {
     let services = &leader.context.services;
-    let state = services.blobs.finish(written, layout).await?;
+    let state = services.blobs.finish(written).await?;
     match next_leader {
         Some(_) => services.blobs.prefer([&state]),
         None => services.blobs.defer(&state),

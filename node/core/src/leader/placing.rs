@@ -50,7 +50,7 @@ pub(super) async fn place_on_second(
     let key = manifests.first().ok_or(TermError::NothingToPlace)?.hash;
     let _kept = services.blobs.keep(manifests, delta.as_ref());
     loop {
-        let mut order = match services.second_holders(model, key, manifests) {
+        let mut order = match services.second_holders(model, key) {
             Ok(order) if order.is_empty() || planted::has(Bug::SkipSecondReplica) => return Ok(vec![local]),
             Ok(order) if planted::has(Bug::NameEmptyReplica) => return Ok(vec![local, order[0]]),
             // A short outage must not cost the step.

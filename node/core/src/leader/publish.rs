@@ -2,7 +2,7 @@
 
 use crate::blobs::{BlobError, Blobs};
 use starling_compute::WeightFiles;
-use starling_protocol::manifest::{DeltaManifest, Layout, Manifest};
+use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_storage::files::FilesWriter;
 use std::sync::Arc;
 
@@ -27,9 +27,8 @@ impl Published {
         blobs: &Blobs,
         written: FilesWriter,
         former: Option<&Manifest>,
-        layout: Layout,
     ) -> Result<Self, BlobError> {
-        let weights = blobs.finish(written, layout).await?;
+        let weights = blobs.finish(written).await?;
         let delta = match former {
             Some(former) => blobs.put_delta(former, &weights).await?,
             None => None,
@@ -42,14 +41,9 @@ impl Published {
         blobs: &Blobs,
         adapters: Arc<[u8]>,
         base: &Arc<WeightFiles>,
-        layout: Layout,
     ) -> Result<Self, BlobError> {
-        let delta = DeltaManifest { base: base.manifest.clone(), patch: blobs.put_adapters(adapters.clone()).await? };
-        let weights = match layout {
-            Layout::Files => delta.adapted(),
-            Layout::SingleFile => Blobs::describe_merged(base.clone(), adapters).await?,
-        };
-        Ok(Self { weights, delta: Some(delta), has_adapters: true })
+        let delta = DeltaManifest { base: base.manifest.clone(), patch: blobs.put_adapters(adapters).await? };
+        Ok(Self { weights: delta.adapted(), delta: Some(delta), has_adapters: true })
     }
 
     /// What a second node must hold before the step may commit, and a shorter way to it for a node that has its base.

@@ -1,14 +1,13 @@
 //! The tasks of the running job: their indexes for the ledger, and their lines for clients and judges.
 
+use super::Leader;
 use super::errors::TermError;
-use super::{Leader, OpenJob};
 use crate::task_sets::{Span, TaskReadError};
-use starling_protocol::assignment::{Assignment, SignedLease};
-use starling_protocol::episode::EpisodeSpec;
+use starling_protocol::assignment::Assignment;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LoadedTasks, TaskPlace};
-use starling_protocol::task::{TASK_LINE_INLINE_BYTES_MAX, TaskLine};
-use starling_protocol::wire::{AGENTS_REVISION, JobAsk, LeaderReply, WaitReason};
+use starling_protocol::task::TaskLine;
+use starling_protocol::wire::{JobAsk, LeaderReply};
 use starling_protocol::{EpisodeId, NodeId};
 use std::sync::Arc;
 
@@ -92,37 +91,6 @@ impl Leader {
         match self.tasks.bytes(&span, || self.sources()).await {
             Ok(bytes) => LeaderReply::TaskLine(bytes.into()),
             Err(why) => self.cannot_read(&why),
-        }
-    }
-
-    /// The reply to a client that may be too old for the job's budgets or long tasks; `None` if it is not.
-    pub(super) fn refuse_outdated(&self, open: &OpenJob, from: NodeId, running: &[SignedLease]) -> Option<LeaderReply> {
-        let spec = &open.ledger.job().spec;
-        let (needed, feature) = if spec.episode != EpisodeSpec::default() {
-            (AGENTS_REVISION, "has an `[episode]` table, which this node's release cannot enforce".to_owned())
-        } else if open.ledger.has_long_tasks() && !spec.supervised {
-            let kib = TASK_LINE_INLINE_BYTES_MAX >> 10;
-            (1, format!("has tasks of more than {kib} KiB, which this node's release cannot fetch"))
-        } else {
-            return None;
-        };
-        let nothing = |revoked, wait| LeaderReply::Assigned {
-            assignments: Vec::new(),
-            revoked,
-            wait: Some(wait),
-            retry_ms: 0,
-            agents: None,
-        };
-        match self.context.services.membership.of_record(from, |record| record.revision) {
-            Some(revision) if revision >= needed => None,
-            // Its record is on its way.
-            None => Some(nothing(Vec::new(), WaitReason::LeaderStarting)),
-            // What it runs is of a former job.
-            Some(_) if !running.is_empty() => {
-                Some(nothing(running.iter().map(|lease| lease.held.episode).collect(), WaitReason::Newer))
-            }
-            // Its release shows the text of a refusal, but not that of a new reason to wait.
-            Some(_) => Some(LeaderReply::Refused(format!("{}: job {} {feature}: update it", self.model, spec.name))),
         }
     }
 

@@ -41,7 +41,7 @@ impl Maintenance {
         let Some((model, manifest)) = first_after(after) else { return Piece::default() };
         let hash = manifest.hash;
         let (invited, groups, local) = (&self.services.invited, &self.services.groups, self.services.node());
-        let holders = holders.among(|node| invited.has_for(&model, node) && invited.knows(node, manifest.layout()));
+        let holders = holders.among(|node| invited.has_for(&model, node));
         // Only members of the group learn when a manifest is superseded, and delete it: others hold it where those are
         // too few.
         let members = [groups.voters(&model), groups.learners(&model)].concat();

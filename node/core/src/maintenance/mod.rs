@@ -211,7 +211,7 @@ impl Maintenance {
                 _ if leaving && node == self.services.node() => {}
                 Intake::Open => drop(holders.open.insert(node)),
                 Intake::Full => drop(holders.full.insert(node)),
-                Intake::Draining | Intake::Newer => {}
+                Intake::Draining => {}
             }
         }
         holders

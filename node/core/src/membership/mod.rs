@@ -23,8 +23,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use parking_lot::{Mutex, MutexGuard};
-use starling_protocol::codec::{DecodeError, encode};
-use starling_protocol::record::{NodeRecord, RecordError, Role, SignedRecord};
+use starling_protocol::codec::encode;
+use starling_protocol::record::{NodeRecord, Role, SignedRecord};
 use starling_protocol::signed::{Signer, Verifier};
 use starling_protocol::wire::{Gossip, Service, Topic};
 use starling_protocol::{NodeId, PolicyVersion, Timestamp};
@@ -506,8 +506,6 @@ impl Inner {
         };
         let known = match known {
             Ok(known) => known,
-            // Newer nodes behind this one may know it.
-            Err(RecordError::Decode(DecodeError::Newer { .. })) => return Verdict::Accept,
             Err(error) => {
                 tracing::debug!(%error, "node record refused");
                 return Verdict::Reject;

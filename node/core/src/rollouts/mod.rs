@@ -30,7 +30,6 @@ use link::{CALL_LIMIT, Link};
 use parking_lot::Mutex;
 use put::{HOLDER_QUEUE, Put, put_batches};
 use starling_protocol::codec::{decode, encode};
-use starling_protocol::image::IMAGE_REVISION;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::Intake;
 use starling_protocol::rollout::SealedRollout;
@@ -239,9 +238,6 @@ impl Rollouts {
     /// Has one holder store `sealed`, all or none of them; returns once it said that they lie durably there.
     pub(crate) async fn put(&self, holder: NodeId, sealed: Vec<Arc<SealedRollout>>) -> Result<(), TransferError> {
         for images in sealed.iter().map(|sealed| &sealed.images).filter(|images| !images.is_empty()) {
-            if self.membership.of_record(holder, |record| record.revision) < Some(IMAGE_REVISION) {
-                return Err(TransferError::StoresNoImages);
-            }
             self.allow_images(images.iter().copied(), holder);
         }
         // The queue lives until the answer, and with it the task that sends: volunteers come and go for ever.

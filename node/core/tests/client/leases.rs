@@ -124,7 +124,7 @@ async fn a_new_leader_takes_over_a_lease_for_its_holder_alone() {
     let shown = |e: &EpisodeId| world.client.lease(*e).unwrap().assignment.signed_lease().unwrap();
     let running = held.iter().map(shown).collect();
     let claims =
-        Ask::Job(JobAsk::Claim { want: 0, ahead: 0, stocked: 0, running, deployed: false, time_limit_s: None });
+        Ask::Job(JobAsk::Claim { want: 0, ahead: 0, block: Vec::new(), running, deployed: false, time_limit_s: None });
     let thief = &world.nodes[&SERVERS.into_iter().find(|n| *n != old).unwrap()];
     let message = thief.scope.run(thief.core.ask_leader(&model(), claims)).await.unwrap();
     assert!(matches!(&message, LeaderReply::Assigned { revoked, .. } if *revoked == held), "{message:?}");
@@ -193,7 +193,7 @@ async fn nothing_of_a_stopped_job_is_handed_out_and_its_places_are_free_at_once(
     submit_as(&world, next, 60_000, 2).await;
     let wait = world.as_client(world.client.claim_one(&[], Some(next))).await.wait;
     assert!(wait.is_some_and(|why| why.contains("does not run")), "its turn comes later");
-    let stopped = ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped };
+    let stopped = ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None };
     world.as_client(world.nodes[&CLIENT].core.models().propose(&model(), stopped)).await.unwrap();
     let stopped = Instant::now();
     let mut given = Vec::new();

@@ -1,8 +1,7 @@
 //! Models that are loaded only when something asks for them.
 
 use super::world::{CLIENT, SERVERS, World, request};
-use crate::common::{TestKey, create_model, id};
-use starling_protocol::record::NodeRecord;
+use crate::common::create_model;
 use starling_protocol::wire::Generate;
 use starling_protocol::{EpisodeId, ModelName};
 use std::sync::atomic::Ordering;
@@ -44,14 +43,4 @@ async fn restarted_servers_load_only_the_models_that_are_asked_for_and_keep_sixt
         assert!(asked_at.elapsed() < Duration::from_secs(3), "{model}: {:?}", asked_at.elapsed());
     }
     assert_eq!(loaded(&world), [16, 0, 0]);
-}
-
-#[tokio::test(start_paused = true)]
-async fn all_models_are_loaded_while_a_client_cannot_ask_for_one() {
-    let (world, _) = with_models(18).await;
-    let membership = world.nodes[&CLIENT].core.membership();
-    let own = membership.record(id(CLIENT)).unwrap();
-    let older = NodeRecord { revision: 3, sequence: own.sequence + 1_000_000_000, ..own };
-    world.as_client(async { membership.publish_record(older, &TestKey(id(CLIENT))) }).await;
-    world.eventually("all are loaded", |w| loaded(w) == [19; 3]).await;
 }

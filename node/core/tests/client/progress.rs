@@ -89,19 +89,3 @@ async fn a_requester_that_does_not_ask_for_progress_gets_none() {
     let frame: GenerateFrame = decode("frame", &first.await, FRAME_LEN_BYTES_MAX).unwrap();
     assert!(matches!(frame, GenerateFrame::Tokens(_)), "{frame:?}");
 }
-
-#[test]
-fn a_models_first_steps_queue_in_their_order_and_older_clients_never_behind_their_own_step() {
-    let priority = |step: u8, is_older: bool| {
-        let mut request = request(1, 1);
-        // With a `staleness_max` of 4, five steps may be sampled by version 0.
-        request.priority = u32::from(step.saturating_sub(4)) + 1;
-        request.tie_break = if is_older { 0 } else { step };
-        request.queue_priority()
-    };
-    for step in 0..12 {
-        assert!(priority(step, false) < priority(step + 1, false));
-        assert_eq!(priority(step, true), if step <= 4 { 1 } else { priority(step, false) });
-    }
-    assert_eq!(request(1, 1).queue_priority(), 0, "evaluations go first");
-}

@@ -186,11 +186,9 @@ pub(crate) fn request(seed: u64, max_tokens: u32) -> Generate {
         episode: EpisodeId([3; 16]),
         call: 0,
         lease: None,
-        wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
         priority: 0,
-        tie_break: 0,
         is_buffered: false,
         images: Vec::new(),
     }

@@ -36,15 +36,18 @@ pub(crate) async fn put_weights(core: &NodeCore, bytes: &[u8], layout: Layout) -
     let mut writer = core.blobs().writer();
     writer.begin("model.safetensors", bytes.len() as u64).unwrap();
     writer.append(bytes).unwrap();
-    core.blobs().finish(writer, layout).await.unwrap()
+    match layout {
+        Layout::Files => core.blobs().finish(writer).await.unwrap(),
+        Layout::SingleFile => writer.finish_unlisted().unwrap().files.pop_first().unwrap().1,
+    }
 }
 
-/// Creates a model whose weights are `bytes`, in the layout that the mesh calls for.
+/// Creates a model whose weights are `bytes`.
 pub(crate) async fn create_model(
     core: &Arc<NodeCore>,
     model: &ModelName,
     bytes: Vec<u8>,
     files: BTreeMap<String, Vec<u8>>,
 ) -> Result<(), CreateModelError> {
-    core.create_model(model, put_weights(core, &bytes, core.layout_for_new_model()).await, files).await
+    core.create_model(model, put_weights(core, &bytes, Layout::Files).await, files).await
 }

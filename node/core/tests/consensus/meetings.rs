@@ -109,7 +109,7 @@ async fn the_losers_bans_revocations_stops_and_new_jobs_stay_in_force() {
     decide(&world, id(3), 5, ban(Whom::Node(id(ABSENT[1])))).await;
     decide(&world, id(3), 6, ban(Whom::Grant(grant))).await;
     decide(&world, id(3), 7, Change::Invite { node: id(20) }).await;
-    log(&world, id(3), ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }).await;
+    log(&world, id(3), ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None }).await;
     let spec = Box::new(job_spec(Manifest::of(b"{}")));
     log(&world, id(3), ControlEntry::JobSubmitted { job: next_job, spec, at: Timestamp(9) }).await;
     let loser = BranchSummary::of(&world.state(id(3)));

@@ -287,7 +287,7 @@ async fn only_nodes_with_a_say_propose_and_owners_decisions_may_come_from_anybod
     }
     let attempts = [
         (job(2, Strangers::Trusted), "submit a job for tiny"),
-        (ControlEntry::JobEnded { job: JobId([1; 16]), end: JobEnd::Stopped }, "end a job of tiny"),
+        (ControlEntry::JobEnded { job: JobId([1; 16]), end: JobEnd::Stopped, by: None }, "end a job of tiny"),
         (ControlEntry::ModelMoved { servers: [stranger].into() }, "move tiny"),
         (ControlEntry::ModelDropped, "drop tiny"),
         (step(term, 1, &[1]), "speak for the leader of tiny"),

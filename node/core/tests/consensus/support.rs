@@ -23,7 +23,7 @@ use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::SetProgress;
 use starling_protocol::record::{NodeRecord, Role};
 use starling_protocol::roster::Roster;
-use starling_protocol::wire::{self, Ask, GOSSIP_LEN_BYTES_MAX, Gossip, LeaderCall, LeaderReply, Service, Topic};
+use starling_protocol::wire::{Ask, GOSSIP_LEN_BYTES_MAX, Gossip, LeaderCall, LeaderReply, Service, Topic};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, Term, Timestamp};
 use starling_storage::{Batch, Durability, MemoryStore, Op, SharedStore, Store, StoreError, passes_on};
 use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
@@ -171,8 +171,6 @@ pub(crate) struct World {
     pub(crate) roster: Roster,
     /// Nodes that show an invitation of the owner's from their next start on.
     pub(crate) invited: BTreeSet<NodeId>,
-    /// Nodes that play the next release from their next start on.
-    pub(crate) next: BTreeSet<NodeId>,
     pub(crate) runs: u64,
 }
 
@@ -190,7 +188,6 @@ impl World {
             config,
             roster: Roster::default(),
             invited: BTreeSet::new(),
-            next: BTreeSet::new(),
             runs: 0,
         }
     }
@@ -224,9 +221,6 @@ impl World {
         self.roles.insert(node, role);
         let seed = self.seed * 1000 + self.runs;
         let scope = NodeScope::new(seed);
-        if self.next.contains(&node) {
-            scope.play_next_release();
-        }
         let store: SharedStore = self
             .disks
             .entry(node)
@@ -264,8 +258,7 @@ impl World {
                 groups.open_existing().await.unwrap();
                 drop(scope.spawn(ask_for_episodes(groups.clone())));
                 let credential = self.invited.contains(&node).then(|| invited(node));
-                let (store_id, revision) = (groups.store_id(), wire::revision());
-                let record = NodeRecord { store: store_id, revision, credential, ..record(node, role) };
+                let record = NodeRecord { store: groups.store_id(), credential, ..record(node, role) };
                 membership.publish_record(record, &key);
                 Running { blobs, withholds_chunks, store, scope: scope.clone(), groups, membership, authorization }
             })

@@ -28,7 +28,7 @@ use starling_protocol::control::{ControlEntry, JobEnd, ModelState};
 use starling_protocol::job::{JobSpec, TrainerSpec, WeightDtype};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::{Content, Layout, Manifest};
-use starling_protocol::record::{Fitness, NodeRecord, Pause, Role, SignedRecord};
+use starling_protocol::record::{Fitness, NodeRecord, Pause, Role};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, Sampled, Timeline, Turn, TurnReceipt};
 use starling_protocol::wire::{Ask, JobAsk, LeaderReply};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Timestamp};
@@ -181,7 +181,7 @@ async fn replace_job(w: &World, trainer: TrainerSpec, job: JobId) {
     let propose = async |entry| {
         w.as_node(id(1), w.core(id(1)).models().propose(&model(), entry)).await.unwrap();
     };
-    propose(ControlEntry::JobEnded { job: running.job, end: JobEnd::Stopped }).await;
+    propose(ControlEntry::JobEnded { job: running.job, end: JobEnd::Stopped, by: None }).await;
     let spec = Box::new(JobSpec { trainer, ..running.spec });
     propose(ControlEntry::JobSubmitted { job, spec, at: Timestamp(2) }).await;
     // The model's leader checks once a second which job runs.
@@ -199,8 +199,14 @@ async fn lease(w: &World, count: usize) -> Vec<Assignment> {
     let mut given: Vec<Assignment> = Vec::new();
     for _ in 0..600 {
         let want = u32::try_from(count - given.len()).unwrap();
-        let claim =
-            JobAsk::Claim { want, ahead: 0, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
+        let claim = JobAsk::Claim {
+            want,
+            ahead: 0,
+            block: Vec::new(),
+            running: Vec::new(),
+            deployed: false,
+            time_limit_s: None,
+        };
         if let Ok(LeaderReply::Assigned { assignments, .. }) =
             w.as_node(id(99), client.ask_leader(&model(), Ask::Job(claim))).await
         {
@@ -520,30 +526,4 @@ async fn a_token_beyond_the_vocabulary_costs_its_rollout_and_not_the_step() {
     run_group(&w).await;
     let now = state(&w, id(1));
     assert!(now.version == PolicyVersion(1) && now.consumed.len() == 2 && now.weights != first);
-}
-
-#[tokio::test(start_paused = true)]
-async fn steps_go_without_their_newer_figures_while_a_voter_runs_an_older_release() {
-    let devices = (1..=3).map(|n| device(n, SECOND)).collect();
-    let w = world_in(Layout::SingleFile, TrainerSpec::default(), devices, 1, MaintenanceConfig::default()).await;
-    let voters = |w: &World| Some(w.core(leader(w)?).groups().voters(&model()).len());
-    w.until("all vote", 60 * SECOND, |w| voters(w) == Some(3)).await;
-    let older = servers(&w).into_iter().find(|n| Some(*n) != leader(&w)).unwrap();
-    for (step, revision) in [(1, 0), (2, 1)] {
-        for node in servers(&w).into_iter().filter(|n| *n != older) {
-            let core = w.core(node);
-            let membership = core.membership();
-            let record = membership.record(older).unwrap();
-            // The voter's own records stay behind this one for the rest of the test.
-            let record = NodeRecord { revision, sequence: record.sequence + 1_000_000_000, ..record };
-            let _verdict = w
-                .as_node(node, async {
-                    membership.on_record(&SignedRecord::seal(&record, &TestKey(older)), &TestKey(node))
-                })
-                .await;
-        }
-        run_group(&w).await;
-        let steps = w.as_node(older, w.core(older).steps(&model(), PolicyVersion(step))).await.unwrap();
-        assert_eq!(steps[0].metrics.rollout_stats.is_some(), revision == 1, "step {step}");
-    }
 }

@@ -26,7 +26,7 @@ async fn a_job_that_does_not_fit_names_the_one_ahead_also_after_a_restart_and_th
     run_group(&w).await;
 
     let core = w.core(id(1));
-    let end = ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped };
+    let end = ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None };
     w.as_node(id(1), core.models().propose(&model(), end)).await.unwrap();
     w.until("it trains", 10 * SECOND, |_| core.leader(&second).unwrap().ledger_counts().is_some()).await;
     let served = || core.hosting().list().into_iter().map(|hosted| hosted.model).collect::<Vec<_>>();

@@ -26,7 +26,7 @@ async fn idle_world(count: u8) -> World {
     for name in &names()[..8] {
         w.as_node(id(1), create_model(&w.core(id(1)), name, vec![1; 8], files.clone())).await.unwrap();
     }
-    command(&w, ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped }).await;
+    command(&w, ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None }).await;
     w
 }
 
@@ -194,19 +194,4 @@ async fn one_of_two_voters_that_stops_leaves_the_recent_models_usable() {
         until_silent(&w).await;
         command(&w, pin(&w, "alone")).await;
     }
-}
-
-#[tokio::test(start_paused = true)]
-async fn even_an_absent_member_of_a_former_release_keeps_its_groups_awake() {
-    let mut w = idle_world(3).await;
-    // A running node would correct the record that makes it look older.
-    w.kill(id(3));
-    for node in [id(1), id(2)] {
-        let membership = w.core(node).membership().clone();
-        let record = NodeRecord { revision: 3, sequence: 1_000_000_000, ..membership.record(id(3)).unwrap() };
-        let signed = SignedRecord::seal(&record, &TestKey(id(3)));
-        let _verdict = w.as_node(node, async { membership.on_record(&signed, &TestKey(node)) }).await;
-    }
-    sleep(40 * SECOND).await;
-    assert!(names().iter().all(|name| w.core(id(2)).model_status(name).leader.is_some()));
 }

@@ -16,47 +16,25 @@ async fn what_adapters_lie_on_stays_until_another_job_takes_a_step() {
     assert_eq!(base(&w), None);
 }
 
-/// Servers, and a client that comes later, make them for themselves from the job's first weights; a next job leads on
-/// from them.
+/// Steps of release 0.2.0 name the hash of the merged file, which nobody has stored.
 #[tokio::test(start_paused = true)]
-async fn a_single_file_that_adapters_make_is_stored_by_nobody_until_another_job_begins() {
-    let devices = (1..=3).map(real_device).collect();
-    let mut w = world_in(Layout::SingleFile, lora(), devices, 1, MaintenanceConfig::default()).await;
-    let has_whole = |w: &World, n: NodeId| {
-        let weights = state(w, id(1)).weights.clone().unwrap();
-        missing_chunks(&**w.core(n).store(), &weights).unwrap().is_empty()
-    };
-    let make = async |w: &World, n: NodeId| {
-        let now = state(w, id(1));
-        let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref());
-        let core = w.core(n);
-        let opened = w.as_node(n, core.blobs().open_version(weights, delta, &servers(w))).await.unwrap();
-        let mut merged = BTreeMap::<String, Vec<u8>>::new();
-        merge_files(&opened.base.files, &opened.adapters.unwrap(), MergePrecision::Described, &mut merged).unwrap();
-        assert_eq!(Manifest::of(&merged["model.safetensors"]), *weights, "as nodes of former releases check it");
-    };
-    for _ in 0..2 {
-        run_group(&w).await;
-        for n in servers(&w) {
-            assert!(!has_whole(&w, n));
-            make(&w, n).await;
-        }
-    }
-    w.start(id(50), Role::Client).await;
-    w.settle().await;
-    make(&w, id(50)).await;
-    let made = state(&w, id(1)).weights.clone();
-
-    replace_job(&w, lora(), SECOND_JOB).await;
-    w.until("all servers have them", 10 * SECOND, |w| servers(w).into_iter().all(|n| has_whole(w, n))).await;
+async fn every_node_makes_the_single_file_of_a_former_step_from_its_adapters() {
+    let devices = (1..=2).map(real_device).collect();
+    let w = world_in(Layout::SingleFile, lora(), devices, 1, MaintenanceConfig::default()).await;
     run_group(&w).await;
     let now = state(&w, id(1));
-    assert_eq!(now.reference.as_ref().map(|r| &r.weights), made.as_ref(), "the new adapters lie on them");
-    assert_eq!(now.weights_delta.as_ref().map(|d| &d.base), made.as_ref());
-    make(&w, id(50)).await;
-    w.kill(leader(&w).unwrap());
-    w.until("another one leads", 30 * SECOND, |w| leader(w).is_some()).await;
-    run_group(&w).await;
+    let (delta, core) = (now.weights_delta.as_ref(), w.core(id(1)));
+    let opened =
+        w.as_node(id(1), core.blobs().open_version(now.weights.as_ref().unwrap(), delta, &[id(2)])).await.unwrap();
+    let mut merged = BTreeMap::<String, Vec<u8>>::new();
+    merge_files(&opened.base.files, &opened.adapters.unwrap(), MergePrecision::Described, &mut merged).unwrap();
+    let named = Manifest::of(&merged["model.safetensors"]);
+    for node in [id(2), id(99)] {
+        let core = w.core(node);
+        assert!(!missing_chunks(&**core.store(), &named).unwrap().is_empty());
+        let made = w.as_node(node, core.blobs().open_merged(&named, delta, &servers(&w))).await.unwrap();
+        assert!(made.manifest == named && made.first() == merged["model.safetensors"]);
+    }
 }
 
 fn stored_files(w: &World, node: NodeId) -> Vec<(String, u64)> {
@@ -101,23 +79,19 @@ async fn adapters_are_merged_only_for_the_job_that_follows_theirs_and_by_every_s
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_upgraded_model_goes_on_from_its_last_step_with_the_same_bits() {
+async fn a_single_file_is_upgraded_by_its_first_leader_and_trains_to_the_same_bits() {
     for trainer in [TrainerSpec::default(), lora()] {
         let mut last = Vec::new();
-        for upgrades in [false, true] {
+        for layout in [Layout::Files, Layout::SingleFile] {
             let devices = (1..=2).map(real_device).collect();
-            let w = world_in(Layout::SingleFile, trainer.clone(), devices, 1, MaintenanceConfig::default()).await;
+            let w = world_in(layout, trainer.clone(), devices, 1, MaintenanceConfig::default()).await;
             run_group(&w).await;
-            if upgrades {
-                let leads = leader(&w).unwrap();
-                w.as_node(leads, w.core(leads).models().propose(&model(), ControlEntry::ModelUpgraded)).await.unwrap();
-            }
             run_group(&w).await;
             run_group(&w).await;
             w.until("all serve", 10 * SECOND, all_serve_the_newest).await;
             let now = state(&w, id(1));
             let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref());
-            assert_eq!(weights.layout(), if upgrades { Layout::Files } else { Layout::SingleFile });
+            assert_eq!((now.layout, weights.layout()), (Layout::Files, Layout::Files));
             let merged = w.as_node(id(2), w.core(id(2)).blobs().open_merged(weights, delta, &[id(1)])).await.unwrap();
             last.push(Hash::of(merged.first()));
         }

@@ -84,17 +84,6 @@ pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) ->
             entry
         }
         ModelChange::Drop => ControlEntry::ModelDropped,
-        ModelChange::Upgrade => {
-            let outdated: Vec<_> = core.outdated_holders().iter().map(|node| node.short()).collect();
-            if !outdated.is_empty() {
-                return Err(AdminError::conflict(format!(
-                    "model {model} is not upgraded: these nodes run a former release and could no longer serve or store \
-                     it, so update or stop them first: {}",
-                    outdated.join(", ")
-                )));
-            }
-            ControlEntry::ModelUpgraded
-        }
         ModelChange::Move(to) => {
             let servers = core.membership().live_servers();
             let found = to.iter().map(|id| server(&servers, id));

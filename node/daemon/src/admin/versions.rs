@@ -193,7 +193,7 @@ impl<'a> Version<'a> {
     pub(crate) async fn copy(&self, core: &Arc<NodeCore>, name: &ModelName) -> Result<(), AdminError> {
         core.check_new_model(name).await.map_err(AdminError::conflict)?;
         let mut fork = None;
-        if core.older_members(self.model).is_empty() && self.status.lineage.contains(self.version) {
+        if self.status.lineage.contains(self.version) {
             fork = core.resume_point(self.model, self.version).await.map_err(AdminError::failed)?;
             fork.take_if(|point| !self.can_fork(point));
         }

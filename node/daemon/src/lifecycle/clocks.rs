@@ -36,8 +36,7 @@ impl Clocks {
             Box::pin(async move {
                 let reply = mesh.call(peer, Service::Models, encode(&ModelsCall::List).into(), limit).await?;
                 let reply: ModelsReply = decode("models reply", &reply, CALL_LEN_BYTES_MAX)?;
-                anyhow::ensure!(reply.now != Timestamp::default(), "an older release does not tell its time");
-                Ok((peer, reply.now))
+                anyhow::Ok((peer, reply.now))
             })
         };
         let asked: Vec<_> =

@@ -135,7 +135,9 @@ async fn start(
     let store = store.context("cannot open the store")?;
     let store: SharedStore = Arc::new(CountedStore::new(store, metrics.writes.clone()));
     let former = store.clone();
-    let upgraded = tokio::task::spawn_blocking(move || upgrade(&*former, UPGRADE_ROWS, tell_of_upgrade())).await?;
+    let upgraded =
+        tokio::task::spawn_blocking(move || upgrade(&former, &Ed25519Verifier, UPGRADE_ROWS, tell_of_upgrade()))
+            .await?;
     match upgraded.context("cannot upgrade the store")? {
         0 => {}
         rewritten => tracing::info!(rewritten, "the store was upgraded: former releases do not open it any more"),

@@ -58,7 +58,6 @@ fn outcome<T>(result: &Result<T, CallError>) -> &'static str {
         Ok(_) => "answered",
         Err(CallError::NotConnected { .. }) => "not_connected",
         Err(CallError::Timeout { .. }) => "timeout",
-        Err(CallError::Unknown { .. }) => "unknown",
         Err(CallError::Failed { .. }) => "failed",
         Err(CallError::TooLong { .. }) => "too_long",
         Err(CallError::Closed) => "closed",

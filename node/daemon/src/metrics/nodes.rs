@@ -17,7 +17,6 @@ fn role_name(role: Role) -> &'static str {
         Role::Server => "server",
         Role::Client => "client",
         Role::Witness => "witness",
-        Role::Newer => "newer",
     }
 }
 
@@ -133,6 +132,6 @@ fn label(failure: DialFailure) -> &'static str {
         DialFailure::Proxy => "proxy",
         DialFailure::Certificate => "certificate",
         DialFailure::Tunnel => "tunnel",
-        DialFailure::OtherNode | DialFailure::Other | DialFailure::Newer => "other",
+        DialFailure::OtherNode | DialFailure::Other => "other",
     }
 }

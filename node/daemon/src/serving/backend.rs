@@ -229,10 +229,6 @@ impl Backend for NodeBackend {
         sealed
     }
 
-    fn outdated_readers(&self, model: &ModelName) -> Vec<NodeId> {
-        self.client.outdated_readers(model)
-    }
-
     async fn agent_failed(&self, episode: EpisodeId, failure: AgentFailure, cause: &str) {
         self.episodes.fails(episode);
         self.client.agent_failed(episode, failure, cause.to_owned()).await;

@@ -10,14 +10,11 @@ use starling_api::checkpoint::write_file;
 use starling_api::types::jobs::{HubOrigin, Quantization};
 use starling_checkpoint::lora::{self, MergePrecision};
 use starling_checkpoint::tensor_files::SINGLE_FILE;
-use starling_checkpoint::{
-    CheckpointError, Conversion, Import, ImportLayout, Precision, QuantizationError, companions,
-};
+use starling_checkpoint::{CheckpointError, Conversion, Import, Precision, QuantizationError, companions};
 use starling_compute::WeightFiles;
 use starling_core::NodeCore;
 use starling_core::runtime::blocking;
 use starling_protocol::ModelName;
-use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
 use starling_storage::files::FilesWriter;
 use std::collections::BTreeMap;
@@ -49,7 +46,6 @@ impl ImportError {
 #[derive(Debug)]
 pub(crate) struct NewModel {
     weights: FilesWriter,
-    layout: Layout,
     pub(crate) small_files: BTreeMap<String, Vec<u8>>,
     origin: Option<HubOrigin>,
     has_adapter: bool,
@@ -78,30 +74,8 @@ impl NewModel {
         let import = blocking(move || inspect(&from, has_other_engine, quantize)).await.map_err(ImportError::failed)?;
         let import = Arc::new(import.map_err(|e| ImportError::refused(path, e))?);
         core.creating_server(None).map_err(ImportError::failed)?;
-        // Former releases cannot compute an unknown architecture or a 4-bit base in any layout.
-        let layout =
-            || if import.config().is_ok() && !import.is_int4() { core.layout_for_new_model() } else { Layout::Files };
-        let first = layout();
-        let new = Self::write(core, arrivals, model, path, &import, first).await?;
-        // A node that has just joined may hear of the servers of a former release only while it writes.
-        if (first, layout()) == (Layout::Files, Layout::SingleFile) {
-            drop(new);
-            return Self::write(core, arrivals, model, path, &import, Layout::SingleFile).await;
-        }
-        Ok(new)
-    }
-
-    async fn write(
-        core: &NodeCore,
-        arrivals: &Arrivals,
-        model: &ModelName,
-        path: &Path,
-        import: &Arc<Import>,
-        layout: Layout,
-    ) -> Result<Self, ImportError> {
-        let form = if layout == Layout::Files { ImportLayout::Original } else { ImportLayout::SingleF32 };
-        let len_bytes = import.len_bytes(form).map_err(|e| ImportError::refused(path, e))?;
-        let small_files = import.small_files(form);
+        let len_bytes = import.len_bytes().map_err(|e| ImportError::refused(path, e))?;
+        let small_files = import.small_files();
         let is_served = import.config().is_ok() || core.hosting().capabilities().takes_other_architectures;
         if let Some(config) = small_files.get("config.json").filter(|_| is_served && core.has(Role::Server)) {
             let fits = core.hosting().check_fit(model, config, len_bytes).context("this server cannot serve the model");
@@ -110,11 +84,11 @@ impl NewModel {
         core.blobs().check_room(len_bytes).await.map_err(|e| ImportError::refused(path, e))?;
         let mut weights = core.blobs().writer();
         let (import, written) = (import.clone(), arrivals.count(model, len_bytes));
-        let write = move || import.write(form, &mut weights, &written).map(|error| (weights, error));
+        let write = move || import.write(&mut weights, &written).map(|error| (weights, error));
         match blocking(write).await.map_err(ImportError::failed)? {
             Ok((weights, quantization)) => {
                 quantization.iter().for_each(|error| tracing::info!(%model, "{error}"));
-                Ok(Self { quantization, ..Self::new(weights, layout, small_files) })
+                Ok(Self { quantization, ..Self::new(weights, small_files) })
             }
             Err(e @ CheckpointError::Write { .. }) => Err(ImportError::failed(e)),
             Err(e) => Err(ImportError::refused(path, e)),
@@ -126,13 +100,12 @@ impl NewModel {
         let mut weights = core.blobs().writer();
         let write = move || write_file(&mut weights, SINGLE_FILE, embedded::WEIGHTS).map(|()| weights);
         let weights = blocking(write).await.map_err(ImportError::failed)?.map_err(ImportError::Failed)?;
-        Ok(Self::new(weights, core.layout_for_new_model(), embedded::small_files()))
+        Ok(Self::new(weights, embedded::small_files()))
     }
 
-    fn new(weights: FilesWriter, layout: Layout, small_files: BTreeMap<String, Vec<u8>>) -> Self {
+    fn new(weights: FilesWriter, small_files: BTreeMap<String, Vec<u8>>) -> Self {
         Self {
             weights,
-            layout,
             small_files,
             origin: None,
             is_gguf: false,
@@ -163,7 +136,7 @@ impl NewModel {
 
     /// The model with `adapters` merged into its weights, or beside a 4-bit base. The collector deletes those from before.
     pub(crate) async fn merged(self, core: &NodeCore, adapters: Vec<u8>) -> Result<Self, ImportError> {
-        let base = core.blobs().finish(self.weights, self.layout).await.map_err(ImportError::failed)?;
+        let base = core.blobs().finish(self.weights).await.map_err(ImportError::failed)?;
         let base = core.blobs().open(&base, &[]).await.map_err(ImportError::failed)?;
         let mut weights = core.blobs().writer();
         if base.is_int4() {
@@ -187,7 +160,7 @@ impl NewModel {
     pub(crate) async fn create(mut self, core: &Arc<NodeCore>, model: &ModelName) -> Result<(), String> {
         let weights = match &self.stored {
             Some(stored) => stored.manifest.clone(),
-            None => core.blobs().finish(self.weights, self.layout).await.map_err(|e| e.to_string())?,
+            None => core.blobs().finish(self.weights).await.map_err(|e| e.to_string())?,
         };
         let is_unchanged = !self.has_adapter && !self.is_gguf && self.quantization.is_none();
         if let Some(hub) = self.origin {
@@ -201,7 +174,7 @@ impl NewModel {
 fn inspect(path: &Path, has_other_engine: bool, quantize: Option<Quantization>) -> anyhow::Result<Import> {
     let import = Import::inspect_for(path, has_other_engine)?;
     let import = if quantize.is_some() { import.into_int4()? } else { import };
-    let checked = check_chat_format(path, &import.small_files(ImportLayout::Original));
+    let checked = check_chat_format(path, &import.small_files());
     match import.config() {
         Ok(_) => checked?,
         Err(_) if has_other_engine => checked?,

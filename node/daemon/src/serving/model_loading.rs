@@ -4,7 +4,6 @@ use starling_api::types::status::Loading;
 use starling_api::units::show_bytes;
 use starling_core::NodeCore;
 use starling_protocol::control::ModelState;
-use starling_protocol::manifest::Layout;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
 use starling_protocol::words::Quotes;
@@ -217,22 +216,13 @@ pub(crate) fn loading(core: &NodeCore) -> Vec<Loading> {
     message
 }
 
-/// The reasons why this node does not serve models that it is to serve, and why other nodes are left out of them.
+/// The reasons why this node does not serve models that it is to serve.
 pub(crate) fn obstacles(core: &NodeCore, quotes: Quotes) -> Vec<String> {
-    let outdated: Vec<_> = core.outdated_holders().iter().map(|node| node.short()).collect();
     let unserved = core.hosting().unserved().into_iter().map(|it| (it.model, it.reason));
     // The last lines of an engine or a trainer may quote an agent.
     let shown =
         |why: &str| if quotes == Quotes::Shown { why } else { why.lines().next().unwrap_or_default() }.to_owned();
-    let mut found: Vec<_> = unserved.map(|(model, why)| format!("{model}: {}", shown(&why))).collect();
-    for model in core.models().list().into_iter().map(|known| known.model) {
-        let has_files = core.groups().state(&model).is_some_and(|state| state.get().layout == Layout::Files);
-        if has_files && !outdated.is_empty() {
-            let nodes = outdated.join(", ");
-            found.push(format!("{model}: these nodes run a former release and cannot serve or store it: {nodes}"));
-        }
-    }
-    found
+    unserved.map(|(model, why)| format!("{model}: {}", shown(&why))).collect()
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]

@@ -34,7 +34,6 @@ use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
 use starling_protocol::roster::Strangers;
-use starling_protocol::wire::AGENTS_REVISION;
 use starling_protocol::{JobId, ModelName};
 use std::time::Duration;
 
@@ -61,14 +60,11 @@ async fn refuse_early(node: &Node, s: &mut Submission) -> Result<Vec<String>, Ad
         if spec.deployers.is_empty() {
             spec.deployers = vec![node.core.node()];
         }
-        // Programs of former releases post none.
+        // A program that posts the job itself may leave it out.
         if spec.strangers == Strangers::Unsaid {
             spec.strangers = Strangers::Off;
         }
         check_spec(spec)?;
-    }
-    if s.spec.keep_every.is_some() {
-        resume::check_release(&node.core, &s.spec.model, "keep_every")?;
     }
     let is_warm_start = |spec: &JobSpec| spec.supervised && spec.model == s.spec.model && !spec.strangers.may_serve();
     if s.warm_start.as_ref().is_some_and(|stage| !is_warm_start(&stage.spec)) {
@@ -113,12 +109,12 @@ async fn submit_prepared(
     let Remarks { mut notes, mut warnings } = remarks;
     let (core, model, resumes) = (&node.core, s.spec.model.clone(), s.spec.resumes.clone());
     if let Some(stage) = &mut s.warm_start {
-        prepare(core, &mut stage.spec, stage.chooses_learning_rate, &mut warnings).await?;
+        prepare(core, &mut stage.spec, stage.chooses_learning_rate, s.chooses_lora_targets, &mut warnings).await?;
     }
-    prepare(core, &mut s.spec, s.chooses_learning_rate, &mut warnings).await?;
+    prepare(core, &mut s.spec, s.chooses_learning_rate, s.chooses_lora_targets, &mut warnings).await?;
     notes.extend(notes_on_defaults(&s));
     if let Some(staleness_max) = s.pool_staleness_max.filter(|it| *it > s.spec.staleness_max)
-        && has_upgraded_pool(core, &model)
+        && has_pool(core, &model)
     {
         s.spec.staleness_max = staleness_max;
         s.spec.validate().map_err(AdminError::bad)?;
@@ -126,13 +122,6 @@ async fn submit_prepared(
     }
     if let Some(teacher) = JobModel::teacher(&s) {
         teacher.create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
-    }
-    if s.spec.script.is_some() && !core.older_members(&model).is_empty() {
-        s.spec.script = None;
-        s.warm_start.iter_mut().for_each(|stage| stage.spec.script = None);
-        notes.push(
-            "a server or witness runs a release before 0.6.0, so the job cannot remember how its episodes are run: give \
-             `attach` all those arguments again".into());
     }
     let mut warm_start = None;
     if let Some(stage) = s.warm_start {
@@ -144,7 +133,7 @@ async fn submit_prepared(
     let job = log(core, JobSpec { warm_start: warm_start.as_ref().map(|stage| stage.job), ..s.spec }).await;
     if let (Err(_), Some(stage)) = (&job, &warm_start) {
         // Submitting the file again would otherwise train on the transcripts twice.
-        let stop = ControlEntry::JobEnded { job: stage.job, end: JobEnd::Stopped };
+        let stop = ControlEntry::JobEnded { job: stage.job, end: JobEnd::Stopped, by: None };
         drop(with_leader(|| propose(core, &model, &stop)).await);
     }
     let job = job?;
@@ -175,14 +164,12 @@ fn notes_on_defaults(submission: &Submission) -> impl Iterator<Item = String> {
     rate.into_iter().chain(algorithm)
 }
 
-/// Whether the model has several invited servers, and neither they nor its voters run a release with the former scheduler.
-fn has_upgraded_pool(core: &NodeCore, model: &ModelName) -> bool {
+/// Whether the model has several invited servers.
+fn has_pool(core: &NodeCore, model: &ModelName) -> bool {
     let mut servers =
         core.membership().of_holders(|record| record.roles.contains(&Role::Server).then_some(record.node));
     servers.retain(|server| core.invited().has_for(model, *server));
-    let voters = core.models().get(model).map(|announced| announced.voters).unwrap_or_default();
-    let is_upgraded = |node: &_| core.membership().of_record(*node, |it| it.revision >= AGENTS_REVISION) == Some(true);
-    servers.len() > 1 && servers.iter().chain(&voters).all(is_upgraded)
+    servers.len() > 1
 }
 
 /// Makes the job's sets durable on two nodes, and fills in the settings that depend on its model.
@@ -190,23 +177,19 @@ async fn prepare(
     core: &NodeCore,
     spec: &mut JobSpec,
     chooses_learning_rate: bool,
+    chooses_lora_targets: bool,
     warnings: &mut Vec<String>,
 ) -> Result<(), AdminError> {
     let model = spec.model.clone();
     warnings.extend(spec.trainer.algorithm.loss_formula().and_then(LossFormula::warning));
     warnings.extend(spec.advantage_formulas().filter_map(|(_, formula)| formula.warning()));
-    // Replicas of former releases would not know these fields.
-    if with_leader(|| layout(core, &model)).await? != Layout::Files {
-        (spec.optimizer_state_paced, spec.datasets) = (false, Vec::new());
-    }
     let manifests = task_sets::take(core, spec).await?;
-    task_sets::check_voters(core, spec)?;
     if let Some(first) = manifests.first() {
         core.place_on_second(&model, first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
     }
     let config = || model_files::fetch_one(core, &model, "config.json");
     let is_all_linear = spec.trainer.lora.as_ref().is_some_and(LoraSpec::is_all_linear);
-    let config = match chooses_learning_rate || is_all_linear {
+    let config = match chooses_learning_rate || chooses_lora_targets || is_all_linear {
         true => Some(with_leader(config).await?),
         false => tokio::time::timeout(CONFIG_WITHIN, config()).await.ok().and_then(Result::ok),
     };
@@ -217,7 +200,10 @@ async fn prepare(
     if chooses_learning_rate {
         spec.trainer.learning_rate = default_learning_rate(spec, architecture.parameters());
     }
-    // Former releases know these layers by their names only.
+    if let Some(lora) = spec.trainer.lora.as_mut().filter(|_| chooses_lora_targets && architecture.is_hybrid()) {
+        lora.targets = vec![LoraTarget::AllLinear];
+    }
+    // The built-in engine knows these layers by their names only.
     if let (Some(lora), true, Architecture::Builtin(_)) = (&mut spec.trainer.lora, is_all_linear, &architecture) {
         lora.targets = LoraTarget::ALL.to_vec();
     }
@@ -231,7 +217,7 @@ async fn prepare(
 
 async fn log(core: &NodeCore, mut spec: JobSpec) -> Result<JobId, AdminError> {
     let (model, at) = (spec.model.clone(), (core.clock())());
-    spec.submitted_by = core.older_members(&model).is_empty().then(|| core.node());
+    spec.submitted_by = Some(core.node());
     let job = spec.id(at.0);
     let entry = ControlEntry::JobSubmitted { job, spec: Box::new(spec), at };
     let accepted = with_leader(|| propose(core, &model, &entry)).await;
@@ -253,13 +239,6 @@ pub(crate) async fn with_leader<T, F: Future<Output = Result<T, String>>>(
     Err(AdminError::failed(message))
 }
 
-async fn layout(core: &NodeCore, model: &ModelName) -> Result<Layout, String> {
-    match core.groups().state(model).map(|state| state.get()).filter(|state| state.model.is_some()) {
-        Some(state) => Ok(state.layout),
-        None => core.status_at_group(model).await.map(|status| status.layout).map_err(|e| e.to_string()),
-    }
-}
-
 async fn propose(core: &NodeCore, model: &ModelName, entry: &ControlEntry) -> Result<(), String> {
     core.models().propose(model, entry.clone()).await.map_err(|e| e.to_string())
 }
@@ -275,14 +254,9 @@ pub(crate) async fn stop(node: Node, job: JobId) -> Result<JobStopped, AdminErro
         AdminError::missing(format!("job {job} neither runs nor waits on this mesh, as far as this node knows"))
     })?;
     let end = JobEnd::Stopped;
-    proposal::commit(core, &model, ControlEntry::JobEnded { job, end: end.clone() })
+    proposal::commit(core, &model, ControlEntry::JobEnded { job, end: end.clone(), by: Some(core.node()) })
         .await
         .map_err(AdminError::failed)?;
-    if core.older_members(&model).is_empty()
-        && let Err(error) = proposal::commit(core, &model, ControlEntry::StopRecorded { job, by: core.node() }).await
-    {
-        tracing::warn!(%model, %job, %error, "the job is stopped, but the log does not say by whom");
-    }
     Ok(JobStopped { job, end })
 }
 

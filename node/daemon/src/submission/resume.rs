@@ -33,13 +33,13 @@ pub(super) async fn resolve(node: &Node, submission: &mut Submission) -> Result<
     if !JobModel::trained(submission).exists(node).await? {
         return Err(untrained());
     }
-    check_release(core, &model, "resume")?;
     let status = status_of(core, &model).await?;
     check_idle(&status.jobs, None)?;
     let point = point_of(core, &model, status.version.unwrap_or_default()).await?.ok_or_else(untrained)?;
     let spec = resumed_spec(&point.source.spec, &changes, submission.spec.clone()).map_err(refused)?;
     submission.spec = JobSpec { resumes: Some(point.place()), ..spec };
     submission.chooses_learning_rate = false;
+    submission.chooses_lora_targets = false;
     submission.pool_staleness_max = None;
     let mut remarks = remarks_on(&submission.spec, &point, &status);
     if submission.warm_start.take().is_some() {
@@ -59,7 +59,6 @@ pub(crate) async fn resume(node: Node, id: JobId, request: ResumeRequest) -> Res
             job.name
         )));
     }
-    check_release(core, model, "resume")?;
     let stored = core.job(model, id).await;
     let stored = stored.ok_or_else(|| AdminError::failed(format!("no server of {model} reports job {id}")))?;
     let mut plan = Plan::new(core, &job, &stored, &request).await?;
@@ -176,8 +175,7 @@ impl<'a> Plan<'a> {
         if self.point.as_ref().is_some_and(|point| !self.version.can_fork(point)) {
             let model = self.version.model;
             return Err(AdminError::conflict(format!(
-                "fork: {model} stores its adapters as release 0.2.0 did; run `starling model upgrade {model}`, and resume the job \
-                 for one step without a fork first"
+                "fork: {model} stores its adapters as release 0.2.0 did; resume the job for one step without a fork first"
             )));
         }
         let is_unused_copy =
@@ -202,18 +200,6 @@ impl<'a> Plan<'a> {
         }
         Ok(())
     }
-}
-
-/// Refuses a job with this `key` while a node would not understand it.
-pub(super) fn check_release(core: &NodeCore, model: &ModelName, key: &str) -> Result<(), AdminError> {
-    let older: Vec<String> = core.older_members(model).iter().map(|node| node.short()).collect();
-    if older.is_empty() {
-        return Ok(());
-    }
-    let older = older.join(", ");
-    Err(AdminError::conflict(format!(
-        "{key}: expected release 0.6.0 or newer on all servers and witnesses; update {older}"
-    )))
 }
 
 fn check_idle(jobs: &[JobStatus], except: Option<JobId>) -> Result<(), AdminError> {

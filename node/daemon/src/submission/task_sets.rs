@@ -69,31 +69,3 @@ async fn check(core: &NodeCore, file: &Manifest, field: &str) -> Result<Option<M
     let bytes = blocking(move || index.to_bytes()).await.map_err(AdminError::failed)?;
     core.blobs().put(bytes).await.map(Some).map_err(AdminError::failed)
 }
-
-/// Refuses a job that a voter of its model could not lead. The log would refuse it too, but a
-/// leader of release 0.2.0 names no nodes.
-pub(crate) fn check_voters(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminError> {
-    // The node spells these layers out where it can.
-    let spec = &JobSpec { trainer: TrainerSpec { lora: None, ..spec.trainer.clone() }, ..spec.clone() };
-    let voters = core.models().get(&spec.model).map(|announced| announced.voters).unwrap_or_default();
-    let is_old =
-        |voter: &_| core.membership().of_record(*voter, |record| record.revision < spec.revision()) == Some(true);
-    let old: Vec<String> = voters.into_iter().filter(is_old).map(|voter| voter.short()).collect();
-    if old.is_empty() {
-        return Ok(());
-    }
-    let feature = if spec.trainer.update_kl_target.is_some() {
-        "the job has `trainer.update_kl_target`"
-    } else if spec.keep_every.is_some() {
-        "the job has `keep_every`"
-    } else if spec.tasks.iter().any(|set| set.indexes().next().is_some()) {
-        "a task set has more than 256 MiB or a task of more than 64 KiB"
-    } else {
-        "the job has `[episode]`, a formula, `transcripts`, `teacher`, `evaluate.patience` or another recent key"
-    };
-    Err(AdminError::conflict(format!(
-        "{feature}, which takes a newer release on all voters of {}: update {}",
-        spec.model,
-        old.join(", ")
-    )))
-}

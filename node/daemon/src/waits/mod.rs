@@ -317,7 +317,6 @@ fn by_leader(why: &WaitReason) -> Reason {
         WaitReason::LeaderPaused => Reason::ServerPaused,
         WaitReason::NoAgent => Reason::NoAgent,
         WaitReason::NoStrangers | WaitReason::ShutOut | WaitReason::EvaluationOfInvited => Reason::NoInvitation,
-        WaitReason::Newer => Reason::Other,
     }
 }
 
@@ -325,7 +324,7 @@ fn by_leader(why: &WaitReason) -> Reason {
 fn holding(node: &Node) -> Vec<DetectedWait> {
     let maintenance = node.core.maintenance();
     let mut found = match maintenance.intake() {
-        Intake::Open | Intake::Newer => Vec::new(),
+        Intake::Open => Vec::new(),
         Intake::Full => {
             let message = "the store is full: this node serves its data but accepts no new replicas";
             vec![DetectedWait::new(Reason::DiskFull, "", message)]
@@ -378,7 +377,6 @@ fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Dete
         Blocker::SoundAgents => "agents fail one episode after the other",
         Blocker::Clients => "no client asks for the job's episodes",
         Blocker::Judges => "a judge of the job gives no scores",
-        Blocker::Newer => "the job waits for something that this release does not know",
     };
     let message = format!("{message}, reports {}, which leads {}", leader.short(), announced.model);
     Some(DetectedWait { is_heard: true, ..DetectedWait::new(lack.into(), &announced.model, message) })

@@ -10,7 +10,7 @@ use starling_gateway::text::ChatFormat;
 use starling_protocol::assignment::Purpose;
 use starling_protocol::image::{ImageSpan, png_frame};
 use starling_protocol::job::Sampling;
-use starling_protocol::rollout::{RolloutError, TREE_REVISION, read_rollout, verify_rollout};
+use starling_protocol::rollout::{RolloutError, read_rollout, verify_rollout};
 
 pub(super) const PLACEHOLDER: u32 = 257;
 const END: u32 = 256;
@@ -117,7 +117,7 @@ async fn a_tree_of_timelines_keeps_their_images() {
         agent.ask(json!([shown(&url(&png_frame(5000, 1, &[number])))]), json!({})).await;
     }
     let rollout = agent.done().await.rollout;
-    let read = read_rollout(&rollout.seal_for(&KEY, TREE_REVISION).unwrap().bytes).unwrap();
+    let read = read_rollout(&rollout.seal(&KEY).unwrap().bytes).unwrap();
     assert!(read.timelines.images().len() == 6 && !read.timelines.is_expanded() && read == rollout);
 }
 

@@ -242,16 +242,10 @@ async fn a_refusal_says_what_came() {
 async fn tempered_completions_get_the_room_that_their_rollout_has() {
     // Two choices share 280,000 tokens less their prompts of 4; the second call has less by the first one's timelines.
     // A tree has the prompt of both choices once.
-    for (temperature, is_tree, first, second) in [
-        (1.0, false, 139_996, 138_992),
-        (0.6, false, 102_663, 101_660),
-        (1.0, true, 139_998, 138_996),
-        (0.6, true, 102_665, 101_663),
-    ] {
+    for (temperature, first, second) in [(1.0, 139_998, 138_996), (0.6, 102_665, 101_663)] {
         let sampling = Sampling { temperature, max_tokens: 200_000, ..Sampling::default() };
         let world =
             World::with_format(GatewayConfig::default(), Purpose::Train, sampling, byte_format(1 << 18).unwrap());
-        world.node.outdated.lock().extend((!is_tree).then_some(KEY.0));
         let agent = world.begin().await;
         let mut rooms = Vec::new();
         for question in ["a", "b"] {

@@ -3,7 +3,6 @@
 use super::support::{Agent, END, Script, World, code, request, say, user};
 use serde_json::{Value, json};
 use starling_gateway::GatewayConfig;
-use starling_protocol::NodeId;
 use starling_protocol::assignment::Purpose;
 use starling_protocol::job::Sampling;
 use std::time::Duration;
@@ -34,18 +33,6 @@ async fn fifty_turns_with_thoughts_to_32000_tokens_are_sealed_as_a_tree() {
     assert!(timelines.len() == 50 && timelines.lengths().max() > Some(32_000));
     assert_eq!(timelines.trained_versions().count(), 50 * 116);
     assert!(world.node.sealed_len_bytes() < 100_000, "{}", world.node.sealed_len_bytes());
-}
-
-#[tokio::test]
-async fn an_episode_that_older_nodes_could_not_read_is_refused_with_their_names_and_can_end() {
-    let (world, old) = (World::thinking_within(40_960), NodeId([0xab; 32]));
-    world.node.outdated.lock().push(old);
-    let agent = world.begin().await;
-    let (answered, refusal) = converse(&world, &agent, 50).await;
-    let refusal = refusal.unwrap().to_string();
-    assert!((28..=29).contains(&answered) && refusal.contains(&old.short()), "{answered}: {refusal}");
-    let rollout = agent.done().await.rollout;
-    assert_eq!(rollout.seal(&super::support::KEY).unwrap().bytes[4], 4, "it fits the envelope that they read");
 }
 
 #[tokio::test]

@@ -64,8 +64,6 @@ pub(crate) struct Node {
     /// Generations whose stream was dropped while they hung.
     pub(crate) cancelled: Arc<AtomicUsize>,
     pub(crate) leased: AtomicBool,
-    /// Readers of rollouts that know no trees.
-    pub(crate) outdated: Mutex<Vec<NodeId>>,
     pub(crate) seal_failures: AtomicUsize,
     /// Why no server scores prompts.
     pub(crate) unscored: Mutex<Option<BackendError>>,
@@ -255,9 +253,6 @@ impl Backend for Node {
         }
         self.null.seal(rollouts).await
     }
-    fn outdated_readers(&self, _: &ModelName) -> Vec<NodeId> {
-        self.outdated.lock().clone()
-    }
     async fn agent_failed(&self, _: EpisodeId, failure: AgentFailure, _: &str) {
         self.failures.lock().push(failure);
     }
@@ -348,7 +343,6 @@ impl World {
             requests: Mutex::default(),
             aborted: Mutex::default(),
             cancelled: Arc::default(),
-            outdated: Mutex::default(),
             leased: AtomicBool::new(true),
             seal_failures: AtomicUsize::new(0),
             unscored: Mutex::default(),

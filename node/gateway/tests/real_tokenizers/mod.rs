@@ -6,7 +6,7 @@
 mod episodes;
 
 use serde_json::{Value, json};
-use starling_checkpoint::{Import, ImportLayout};
+use starling_checkpoint::Import;
 use starling_fixtures::models;
 use starling_gateway::text::{ChatFormat, ModelFiles, TemplateContext, TemplateValue};
 use std::collections::BTreeMap;
@@ -93,7 +93,7 @@ fn llama3() {
 #[test]
 fn smollm2_from_its_gguf() {
     let Some(models) = models("smollm2") else { return };
-    let files = Import::inspect(&models.join("smollm2.gguf")).unwrap().small_files(ImportLayout::Original);
+    let files = Import::inspect(&models.join("smollm2.gguf")).unwrap().small_files();
     let format = format(&files);
     // The end of the turn, which the file names, and the ends of a text and of a repository, at which llama.cpp stops
     // too.

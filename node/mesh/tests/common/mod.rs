@@ -68,7 +68,6 @@ impl Inbound for Logic {
     async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
         match &body[..] {
             b"malformed" => Err(InboundError::Malformed("no such message".into())),
-            b"new" => Err(InboundError::Unknown("a call of the next release".into())),
             b"unavailable" => Err(InboundError::Unavailable("the disk is full".into())),
             b"slow" => {
                 let _counted = GivenUp(&self.seen);

@@ -163,7 +163,7 @@ fn nodes(frame: &mut Frame<'_>, area: Rect, snapshot: &Snapshot, view: &View) {
             short(&record.node),
             state.into(),
             roles(node),
-            plain(record.release()),
+            plain(&record.version),
             plain(&record.device.name),
             connection,
         ])

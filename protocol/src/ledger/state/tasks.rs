@@ -31,7 +31,6 @@ pub(crate) struct TaskSets {
     names: Vec<String>,
     sets: Vec<LoadedTasks>,
     longest_inline_task_bytes: usize,
-    has_long_tasks: bool,
 }
 
 impl TaskSets {
@@ -40,7 +39,6 @@ impl TaskSets {
         Self {
             names: spec.tasks.iter().map(|set| set.name.clone()).collect(),
             longest_inline_task_bytes: lengths.filter(|len| *len <= TASK_LINE_INLINE_BYTES_MAX).max().unwrap_or(0),
-            has_long_tasks: sets.iter().any(|set| set.train.has_long_lines() || set.heldout.has_long_lines()),
             sets,
         }
     }
@@ -53,11 +51,6 @@ impl TaskSets {
     /// The length of the longest training task that travels inside its assignment.
     pub(crate) fn longest_inline_task_bytes(&self) -> usize {
         self.longest_inline_task_bytes
-    }
-
-    /// Whether a task is too long to travel inside its assignment.
-    pub(crate) fn has_long_tasks(&self) -> bool {
-        self.has_long_tasks
     }
 
     /// The number of the set with this name.

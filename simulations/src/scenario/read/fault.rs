@@ -13,7 +13,7 @@ use std::time::Duration;
 const REPEATS_MAX: u32 = 10_000;
 
 /// Kinds with the keys that they take.
-const KEYS: [(&str, &[&str]); 22] = [
+const KEYS: [(&str, &[&str]); 21] = [
     ("split", &["for_s", "sides"]),
     ("islands", &["for_s", "count"]),
     ("one_way", &["for_s", "from", "to"]),
@@ -22,7 +22,6 @@ const KEYS: [(&str, &[&str]); 22] = [
     ("isolate", &["for_s", "nodes"]),
     ("degrade", &["for_s", "nodes", "loss", "latency_ms", "bandwidth_kib_s"]),
     ("crash", &["nodes", "power_loss", "disk_lost", "key_kept", "away_s"]),
-    ("release", &["nodes", "next"]),
     ("churn", &["for_s", "nodes", "session", "mean_s", "away_s"]),
     ("mass_leave", &["nodes", "share", "away_s"]),
     ("join", &["nodes"]),
@@ -75,8 +74,6 @@ pub(super) struct RawFault {
     disk_lost: Option<bool>,
     #[serde(default)]
     key_kept: Option<bool>,
-    #[serde(default)]
-    next: Option<bool>,
     #[serde(default)]
     loss: Option<f64>,
     #[serde(default)]
@@ -212,7 +209,6 @@ impl Reader<'_> {
                 key_kept: raw.key_kept.unwrap_or(false),
                 away: raw.away_s,
             },
-            "release" => FaultKind::Release { nodes: nodes("nodes")?, next: raw.next.unwrap_or(true) },
             "churn" => FaultKind::Churn {
                 nodes: nodes("nodes")?,
                 session: match raw.session.as_deref() {

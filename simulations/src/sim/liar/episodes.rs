@@ -94,8 +94,14 @@ impl Liar {
 
     /// An episode that the model's leader leases to this node.
     async fn lease(&mut self, model: &ModelName) -> Option<Assignment> {
-        let claim =
-            JobAsk::Claim { want: 1, ahead: 0, stocked: 0, running: Vec::new(), deployed: false, time_limit_s: None };
+        let claim = JobAsk::Claim {
+            want: 1,
+            ahead: 0,
+            block: Vec::new(),
+            running: Vec::new(),
+            deployed: false,
+            time_limit_s: None,
+        };
         match self.core.ask_leader(model, Ask::Job(claim)).await {
             Ok(LeaderReply::Assigned { mut assignments, .. }) => assignments.pop(),
             _ => None,
@@ -213,11 +219,9 @@ fn request(episode: &Assignment) -> Generate {
         episode: episode.episode,
         call: 0,
         lease: episode.signed_lease().map(Box::new),
-        wants_progress: false,
         oldest_version: Default::default(),
         can_move: false,
         priority: 0,
-        tie_break: 0,
         is_buffered: false,
         images: Vec::new(),
     }

@@ -76,7 +76,7 @@ impl Liar {
         let entry = match self.lie {
             Lie::EndJobs => {
                 let job = self.core.models().get(model).and_then(|known| known.running_job);
-                job.map(|job| ControlEntry::JobEnded { job, end: JobEnd::Stopped })
+                job.map(|job| ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None })
             }
             Lie::SubmitJobs => {
                 let mut spec = setup::spec(model, &self.job, 0, Manifest::of(b"{\"id\":\"a liar's\"}\n"));

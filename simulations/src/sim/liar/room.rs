@@ -27,8 +27,14 @@ impl Liar {
     pub(super) async fn hoard(&mut self, model: &ModelName) {
         let of_model = self.leases.iter().filter(|a| a.model == *model);
         let running: Vec<SignedLease> = of_model.filter_map(Assignment::signed_lease).collect();
-        let claim =
-            JobAsk::Claim { want: CLAIMED, ahead: CLAIMED, stocked: 0, running, deployed: false, time_limit_s: None };
+        let claim = JobAsk::Claim {
+            want: CLAIMED,
+            ahead: CLAIMED,
+            block: Vec::new(),
+            running,
+            deployed: false,
+            time_limit_s: None,
+        };
         if let Ok(LeaderReply::Assigned { assignments, revoked, .. }) =
             self.core.ask_leader(model, Ask::Job(claim)).await
         {

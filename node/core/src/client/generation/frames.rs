@@ -7,6 +7,7 @@ use crate::client::volunteers::{Unusable, check_frames};
 use starling_protocol::PolicyVersion;
 use starling_protocol::completion::CompletionEvent;
 use starling_protocol::rollout::{FinishReason, Receipt, Sampled};
+use starling_protocol::sampling::is_tempered;
 use starling_protocol::volunteers::Fault;
 use starling_protocol::wire::{Delay, GenerateFrame, TokenFrame};
 use tokio::time::Instant;
@@ -159,7 +160,7 @@ impl Generation {
             let why = format!("{server} sent more than the {} tokens asked for", self.request.max_tokens);
             return Err(Loss::by_fault(Fault::Token, why));
         }
-        // Servers of release 0.3.0 do not wait for the version.
+        // A server must wait for the version, but a volunteer may not.
         if let Some(frame) = frames.iter().find(|frame| frame.version.steps() < self.request.oldest_version.steps()) {
             attempt.stream.hold(Delay::Loading);
             return Err(too_old(frame.version));
@@ -223,14 +224,14 @@ impl Generation {
         let server = self.state[which].server;
         let tokens = self.state[which].first_token..len;
         let signed_start = receipt.masked.as_ref().map(|masked| masked.start);
-        // Invited servers of release 0.4.0 sign for no grammar. Volunteers of that release are not asked.
-        let is_grammar_right = signed_start == self.request.grammar_position(tokens.start)
-            || (signed_start.is_none() && self.state[which].as_volunteer.is_none());
+        // Without these logprobs the tokens would train under another distribution than they were drawn from.
+        let has_logprobs = signed_start == self.request.grammar_position(tokens.start)
+            && receipt.tempered.is_some() == is_tempered(self.request.temperature);
         let covers =
             |sampled: &Sampled<'_>| receipt.covers(&**self.inner.core.verifier(), self.request.episode, sampled);
         let is_valid = receipt.signature.signer == server
             && receipt.vouched_for.is_none()
-            && is_grammar_right
+            && has_logprobs
             && receipt.draw.numeric_class.len() <= CLASS_LEN_BYTES_MAX
             && receipt.draw == self.request.draw(receipt.draw.numeric_class.clone())
             && self.output.with_sampled(&self.request, tokens.clone(), covers);

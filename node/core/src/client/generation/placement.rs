@@ -15,7 +15,7 @@ use starling_protocol::node_status::Slowness;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::MOVES_MAX;
 use starling_protocol::volunteers::Volunteers;
-use starling_protocol::wire::{Generate, POOL_REVISION};
+use starling_protocol::wire::Generate;
 use starling_protocol::{NodeId, PolicyVersion};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -92,10 +92,9 @@ impl Inner {
             request.oldest_version = lease.assignment.oldest_version;
         }
         if lease.assignment.purpose == Purpose::Train {
-            request.priority = u32::try_from(lease.assignment.oldest_version.steps() + 1).unwrap_or(u32::MAX);
-            request.tie_break = u8::try_from(lease.assignment.due_after_steps).unwrap_or(u8::MAX);
+            request.priority = u32::try_from(lease.assignment.due_after_steps + 1).unwrap_or(u32::MAX);
         }
-        request.can_move = self.readers_below(&request.model, POOL_REVISION).is_empty();
+        request.can_move = true;
     }
 
     pub(super) fn newest_version(&self, request: &Generate) -> PolicyVersion {

@@ -45,8 +45,7 @@ impl Generation {
             return true;
         }
         // The tokens of a server that was caught lying are not worth the rest of an episode.
-        let may_vouch =
-            fault.is_none() && self.output.receipts() < MOVES_MAX && self.inner.are_voters_updated(&self.request.model);
+        let may_vouch = fault.is_none() && self.output.receipts() < MOVES_MAX;
         if may_vouch {
             self.vouch_for(attempt);
         }

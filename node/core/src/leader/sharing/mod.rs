@@ -17,7 +17,6 @@ use starling_compute::train::shared::SharedWork;
 use starling_compute::{ComputeError, StepInput, StepTrainer, Stepped};
 use starling_protocol::control::{JobState, StepMetrics};
 use starling_protocol::ledger::TrainingBatch;
-use starling_protocol::manifest::Layout;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::record::{Fitness, NodeRecord};
 use starling_protocol::roster::Level;
@@ -25,7 +24,6 @@ use starling_protocol::shared_step::{
     Candidate, NoPart, Outcome, PartTable, ServerShare, StepTimes, Team, Throughput, Unshared,
 };
 use starling_protocol::step::{NAMES_MAX, most_frequent};
-use starling_protocol::wire::{AGENTS_REVISION, POOL_REVISION};
 use starling_protocol::{NodeId, PolicyVersion, Term};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -149,13 +147,7 @@ impl Sharing {
 
     /// Takes the measurements of a committed step, and chooses the contributors of the next one. A server whose parts were
     /// not finite is blamed only here, since the leader has now computed them without a fault.
-    pub(super) fn note_committed(
-        &mut self,
-        version: PolicyVersion,
-        published: &Published,
-        layout: Layout,
-        times: CommitTimes,
-    ) {
+    pub(super) fn note_committed(&mut self, version: PolicyVersion, published: &Published, times: CommitTimes) {
         let Published { weights, delta, .. } = published.clone();
         self.versions.insert(0, VersionWeights { version, weights, delta });
         self.versions.truncate(self.job.spec.trainer_spec().former_versions as usize + 1);
@@ -179,7 +171,7 @@ impl Sharing {
             servers_idle_share: self.leader.with_ledger(|ledger| ledger.servers_idle_share()).unwrap_or_default(),
         };
         self.team.note_step(step, &outcomes);
-        let obstacle = self.obstacle(layout);
+        let obstacle = self.obstacle();
         let able = self.other_servers().into_iter().filter_map(|(_, able)| able.ok());
         self.team.adjust(&able.filter(|_| obstacle.is_none()).collect::<Vec<_>>());
         self.unshared = obstacle.or(self.team.are_steps_short().then_some(Unshared::ShortSteps));
@@ -194,18 +186,14 @@ impl Sharing {
             .map(move |(server, cause)| format!("{} computes no parts: {}", server.short(), first_line(cause)))
     }
 
-    fn obstacle(&self, layout: Layout) -> Option<Unshared> {
+    fn obstacle(&self) -> Option<Unshared> {
         let (context, spec) = (&self.leader.context, &self.job.spec);
-        let has_old_nodes =
-            || !context.services.invited.of_holders(|it| (it.revision < POOL_REVISION).then_some(())).is_empty();
         if !context.compute.can_share_steps(&spec.trainer) {
             Some(Unshared::FullFineTuning)
         } else if spec.trainer.minibatches > 1 {
             Some(Unshared::Minibatches)
-        } else if !context.shares_steps {
-            Some(Unshared::OptedOut)
         } else {
-            (layout != Layout::Files || !spec.supervised && has_old_nodes()).then_some(Unshared::OlderNodes)
+            (!context.shares_steps).then_some(Unshared::OptedOut)
         }
     }
 
@@ -219,7 +207,6 @@ impl Sharing {
             let relative_speed =
                 fitness.tokens_per_s().zip(own).map_or(1.0, |(its, own)| f64::from(its) / f64::from(own));
             let able = match fitness {
-                _ if record.revision < AGENTS_REVISION => Err(NoPart::OlderRelease),
                 Fitness::TooSmall => Err(NoPart::CannotTrain),
                 _ => Ok(Candidate { server, relative_speed }),
             };

@@ -12,7 +12,6 @@ use starling_protocol::codec::{decode, encode};
 use starling_protocol::shared_step::{Ability, NoPart, Outcome, Pace, PartTable, Throughput};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use starling_protocol::{JobId, NodeId, Term};
-use starling_transport::CallError;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -252,10 +251,7 @@ impl SharedStep {
     async fn call(&self, server: NodeId, ask: PartsAsk, limit: Duration) -> Result<PartsReply, PartsFailure> {
         let call = PartsCall { model: self.leader.model.clone(), term: self.term, job: self.job, ask };
         let reply = self.leader.context.services.transport.call(server, Service::Parts, encode(&call).into(), limit);
-        let reply = reply.await.map_err(|why| {
-            let is_old = matches!(why, CallError::Unknown { .. });
-            PartsFailure::new(if is_old { NoPart::OlderRelease } else { NoPart::Failed }, why)
-        })?;
+        let reply = reply.await.map_err(|why| PartsFailure::new(NoPart::Failed, why))?;
         match decode("reply about parts", &reply, CALL_LEN_BYTES_MAX).map_err(PartsFailure::passing)? {
             PartsReply::Failed(failure) => Err(failure),
             reply => Ok(reply),

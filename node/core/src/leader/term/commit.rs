@@ -14,7 +14,7 @@ use crate::leader::{BEAT, words};
 use starling_compute::{Saved, StepReport, Stepped};
 use starling_protocol::NodeId;
 use starling_protocol::control::{Applied, ControlEntry, StepCommitted, StepMetrics};
-use starling_protocol::manifest::{Content, DeltaManifest, Layout, Manifest};
+use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::shared_step::StepShares;
 use starling_protocol::step::{EqualRewardsCause, UnusedEpisodes};
@@ -28,12 +28,12 @@ const HEDGE_AFTER_MIN: Duration = Duration::from_secs(2);
 
 impl JobRun<'_> {
     /// Stores what a step has changed of the weights.
-    async fn publish(&self, adapters: Option<Vec<u8>>, changed: bool, layout: Layout) -> Result<Published, TermError> {
+    async fn publish(&self, adapters: Option<Vec<u8>>, changed: bool) -> Result<Published, TermError> {
         let (services, loaded) = (&self.leader.context.services, self.trainer.as_ref().ok_or(TermError::NoStep)?);
         if let Some((adapters, base)) = adapters.zip(loaded.base.as_ref()) {
             return match self.published.clone().filter(|_| !changed) {
                 Some(same) => Ok(same),
-                None => Ok(Published::by_adapters(&services.blobs, adapters.into(), base, layout).await?),
+                None => Ok(Published::by_adapters(&services.blobs, adapters.into(), base).await?),
             };
         }
         let former = self.published.as_ref().map(|p| &p.weights).or(loaded.base.as_ref().map(|base| &base.manifest));
@@ -44,7 +44,7 @@ impl JobRun<'_> {
         let written = loaded.trainer.save(Saved::Weights, services.blobs.writer()).await;
         let written = written.map_err(|_gone| TermError::TrainerEnded)?.map_err(TermError::TrainerFails)?;
         let is_alone = services.membership.live_holders().iter().all(|node| *node == services.node());
-        Ok(Published::whole(&services.blobs, written, (!is_alone).then_some(former), layout).await?)
+        Ok(Published::whole(&services.blobs, written, (!is_alone).then_some(former)).await?)
     }
 
     /// Stores the new weights, has a second node hold them, and only then proposes the step.
@@ -58,7 +58,7 @@ impl JobRun<'_> {
         }
         let model_state = || context.services.groups.state(&self.leader.model).map(|state| state.get());
         let before = model_state().ok_or(TermError::GroupClosed)?;
-        let published = self.publish(stepped.adapters, stepped.report.changed, before.layout).await?;
+        let published = self.publish(stepped.adapters, stepped.report.changed).await?;
         let base = self.trainer.as_ref().and_then(|loaded| loaded.base.as_ref());
         let new_base = base.filter(|_| self.base_is_new).map(|base| base.manifest.clone());
         let (first, shortcut) = published.needed();
@@ -104,8 +104,7 @@ impl JobRun<'_> {
             self.leader.note_cost(&step);
         }
         let facts = words::step(&step.metrics);
-        self.propose_or(step, StepCommitted::for_older_voters, |step| ControlEntry::StepCommitted(Box::new(step)))
-            .await?;
+        self.propose(ControlEntry::StepCommitted(Box::new(step))).await?;
         tracing::info!(model = %self.leader.model, %version, "step committed: {facts}");
         self.leader.pool.lock().handle_step(self.leader.now(), &of_volunteers);
         if let Some(open) = &mut *self.leader.open.lock() {
@@ -124,13 +123,13 @@ impl JobRun<'_> {
             }
             if self.state_has_changed && self.leader.copying.is_due(version, &before) {
                 let written = loaded.trainer.save(Saved::OptimizerState, context.services.blobs.writer());
-                self.leader.copy_state((self.term, version), written, before.layout);
+                self.leader.copy_state((self.term, version), written);
                 self.state_has_changed = false;
             }
         }
         let (waited, trained) = (Duration::from_millis(t.collect_ms), Duration::from_millis(train_ms));
         let times = CommitTimes { waited, trained, committed: replicating.elapsed() };
-        self.sharing.note_committed(version, &published, before.layout, times);
+        self.sharing.note_committed(version, &published, times);
         self.published = Some(published);
         if t.attempt != Attempt::Skip {
             self.leader.skipped.store(false, Ordering::Relaxed);
@@ -213,23 +212,6 @@ impl JobRun<'_> {
             TermError::Unplaced => why,
             _ => TermError::StepLost(Box::new(why)),
         })
-    }
-
-    /// Proposes the `entry` of `record`, or of what `older` makes of it, for as long as a voter does not know all of it.
-    pub(super) async fn propose_or<T: Clone>(
-        &self,
-        mut record: T,
-        older: fn(T) -> T,
-        entry: fn(T) -> ControlEntry,
-    ) -> Result<(), TermError> {
-        loop {
-            let proposed = entry(record.clone());
-            let has_older_form = proposed.revision() > 0;
-            match self.propose(proposed).await {
-                Err(TermError::Propose(ProposeError::Outdated(_))) if has_older_form => record = older(record),
-                outcome => return outcome,
-            }
-        }
     }
 
     pub(super) async fn propose(&self, entry: ControlEntry) -> Result<(), TermError> {

@@ -1,9 +1,8 @@
 //! Ends a job that no server could train, so that nobody waits for it.
 
-use crate::consensus::ProposeError;
 use crate::leader::Leader;
 use crate::leader::errors::TermError;
-use starling_protocol::control::{Applied, ControlEntry, JobEnd};
+use starling_protocol::control::{Applied, ControlEntry};
 use starling_protocol::{JobId, Term};
 
 /// The cause may quote names from the model's files, and stays in every replica's state.
@@ -27,10 +26,7 @@ pub(super) async fn end_if_hopeless(
     tracing::error!(model = %leader.model, job = %job.short(), "the job is stopped, because {cause}");
     *leader.open.lock() = None;
     let groups = &leader.context.services.groups;
-    let mut proposed = groups.propose_as(&leader.model, term, ControlEntry::JobFailed { job, cause }).await;
-    if matches!(proposed, Err(ProposeError::Outdated(_))) {
-        proposed = groups.propose_as(&leader.model, term, ControlEntry::JobEnded { job, end: JobEnd::Stopped }).await;
-    }
+    let proposed = groups.propose_as(&leader.model, term, ControlEntry::JobFailed { job, cause }).await;
     match proposed? {
         Applied::Yes | Applied::Already => Ok(()),
         Applied::Refused(why) => Err(TermError::Refused(why)),

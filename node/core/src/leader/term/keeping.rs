@@ -1,7 +1,6 @@
 //! What a job leaves behind: its best version, its checkpoints, and the optimizer's state at its end.
 
 use super::JobRun;
-use crate::consensus::ProposeError;
 use crate::leader::errors::TermError;
 use crate::leader::optimizer_state::SAVE_LIMIT;
 use starling_protocol::checkpoint::CheckpointKind;
@@ -18,13 +17,7 @@ impl JobRun<'_> {
         let is_pinned = state.pins.get(&name).map(|(_, pin)| pin.version) == best;
         let is_due = self.spec.steps > 0 && best == Some(state.version) && !is_pinned;
         let Some(pin) = state.current_version().filter(|_| is_due) else { return Ok(()) };
-        match self.propose(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) }).await {
-            Err(TermError::Propose(why @ ProposeError::Outdated(_))) => {
-                tracing::warn!(model = %self.leader.model, "the best version is not pinned: {why}");
-                Ok(())
-            }
-            outcome => outcome,
-        }
+        self.propose(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) }).await
     }
 
     /// Keeps the current version if a checkpoint is due. As for the best version, no step begins before that.
@@ -39,12 +32,7 @@ impl JobRun<'_> {
                 let _saving = self.leader.copying.last.lock().await;
                 self.save_state(&state).await;
             }
-            match self.propose(ControlEntry::CheckpointKept { version: state.version, kind }).await {
-                Err(TermError::Propose(why @ ProposeError::Outdated(_))) => {
-                    tracing::warn!(model = %self.leader.model, version = %state.version, "the version is not kept: {why}");
-                }
-                outcome => outcome?,
-            }
+            self.propose(ControlEntry::CheckpointKept { version: state.version, kind }).await?;
         }
         Ok(())
     }

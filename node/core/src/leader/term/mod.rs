@@ -33,7 +33,7 @@ use parking_lot::Mutex;
 use replay::Replayer;
 use starling_checkpoint::ModelShape;
 use starling_compute::{ComputeError, StepInput, Stepped, TrainerHealth};
-use starling_protocol::control::{ControlEntry, EvaluationCompleted, JobEnd, JobState, ModelState, Refusal};
+use starling_protocol::control::{ControlEntry, JobEnd, JobState, ModelState, Refusal};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Admission, Ledger, LedgerCounts, ModelLimits, TrainingBatch, continuing};
@@ -188,7 +188,7 @@ async fn run_term(
 ) -> Result<(), TermError> {
     leader.doing("catching up with the log");
     leader.context.services.groups.linearizable_barrier(&leader.model).await?;
-    leader.context.services.groups.found_roster(&leader.model, term).await?;
+    leader.context.services.groups.upgrade_model(&leader.model, term).await?;
     let mut states = leader.context.services.groups.state(&leader.model).ok_or(TermError::GroupClosed)?;
     loop {
         let state = states.borrow_and_update().clone();
@@ -570,8 +570,7 @@ impl<'a> JobRun<'a> {
         if let Some(e) = evaluated.and_then(|e| self.held_out.complete(self.leader, &*self.source, e)) {
             let (when, scores) = (words::when(e.phase), words::scores(&e.scores));
             tracing::info!(model = %self.leader.model, version = %e.version, "evaluated {when}: {scores}");
-            self.propose_or(e.clone(), EvaluationCompleted::for_older_voters, ControlEntry::EvaluationCompleted)
-                .await?;
+            self.propose(ControlEntry::EvaluationCompleted(e.clone())).await?;
             self.leader.with_ledger(|l| l.handle_evaluated(e));
             (self.collecting_since, self.may_lack_pin) = (Instant::now(), true);
         }
@@ -587,7 +586,7 @@ impl<'a> JobRun<'a> {
                 tracing::info!(model = %self.leader.model, "the job stops early, after {evaluations} without a gain");
             }
             self.save_last_state().await?;
-            self.propose(ControlEntry::JobEnded { job: self.job.job, end: JobEnd::Finished }).await?;
+            self.propose(ControlEntry::JobEnded { job: self.job.job, end: JobEnd::Finished, by: None }).await?;
             *self.leader.open.lock() = None;
             tracing::info!(model = %self.leader.model, job = %self.job.job.short(), "job finished");
             return Ok(ControlFlow::Break(()));

@@ -3,7 +3,6 @@
 mod idle;
 
 use super::{Attempt, Training};
-use crate::leader::batch::lacks_tempered_logprobs;
 use idle::Idle;
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
 use starling_protocol::job::JobSpec;
@@ -22,8 +21,6 @@ pub(super) struct StepWarnings {
     advice: AdviceWatch,
     rewards: RewardWatch,
     reward_drop: Option<RewardDrop>,
-    /// Whether the log has the warning that completions of older releases train at temperature 1.
-    warned_of_temperature: bool,
 }
 
 impl StepWarnings {
@@ -38,21 +35,12 @@ impl StepWarnings {
             advice: AdviceWatch::default(),
             rewards: RewardWatch::default(),
             reward_drop: None,
-            warned_of_temperature: false,
         }
     }
 
     /// Logs what is wrong with a step, and sets the alarm in its metrics.
     pub(super) fn observe(&mut self, spec: &JobSpec, done_steps: u64, t: &Training, metrics: &mut StepMetrics) {
         let (model, version) = (&spec.model, t.batch.next);
-        if !self.warned_of_temperature && lacks_tempered_logprobs(&t.batch) {
-            self.warned_of_temperature = true;
-            tracing::warn!(
-                %model, %version,
-                "some completions train at temperature 1 instead of their sampling temperature: update the servers and clients \
-                 that run an older release"
-            );
-        }
         if metrics.trained_tokens > 0 {
             metrics.mismatch_alarm = self.mismatch.observe(metrics.mismatch_kl, metrics.staleness_mean);
             self.alarm = metrics.mismatch_alarm.map(|alarm| {

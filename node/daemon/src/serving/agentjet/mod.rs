@@ -144,7 +144,7 @@ impl Training for NodeTraining {
 
     async fn stop(&self) -> Result<(), String> {
         let Some(Bound { model, job }) = self.bound().clone() else { return Ok(()) };
-        let entry = ControlEntry::JobEnded { job, end: JobEnd::Stopped };
+        let entry = ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None };
         proposal::commit(&self.node.core, &model, entry).await.map_err(|e| e.to_string())
     }
 

@@ -23,7 +23,7 @@ function view(view) {
   const live = all.filter((/** @type {any} */ n) => n.live);
   const lost = nodes.filter((/** @type {any} */ n) => !n.live && !n.left);
   const standing = standings(view.told("members"));
-  const releases = new Set(/** @type {string[]} */ (live.map((/** @type {any} */ n) => release(n.record))));
+  const releases = new Set(/** @type {string[]} */ (live.map((/** @type {any} */ n) => n.record.version)));
   const newest = [...releases].sort(byVersion).pop() ?? "";
   const views = view.told("reach")?.views ?? [];
   const missed = apart(views);
@@ -45,7 +45,7 @@ function view(view) {
         name: "nodes",
         rows: nodes,
         key: (n) => n.record.node,
-        words: (n) => [n.record.node, n.record.roles, release(n.record), n.record.device?.name, state(n)[1]].join(" "),
+        words: (n) => [n.record.node, n.record.roles, n.record.version, n.record.device?.name, state(n)[1]].join(" "),
         columns: columns(view, standing, newest),
       }),
     ),
@@ -67,7 +67,7 @@ function verdict(live, lost, missed) {
 
 /** @param {any[]} live @param {string} newest */
 function behind(live, newest) {
-  const old = live.filter((n) => release(n.record) !== newest).map((n) => short(n.record.node));
+  const old = live.filter((n) => n.record.version !== newest).map((n) => short(n.record.node));
   const more = old.length > 8 ? " and others" : "";
   return `${old.length === 1 ? "One node runs" : `${old.length} nodes run`} an older release than ${newest}: ${old.slice(0, 8).join(", ")}${more}.`;
 }
@@ -175,8 +175,8 @@ function columns(view, standing, newest) {
     },
     {
       title: "Release",
-      cell: (/** @type {any} */ n) => (release(n.record) === newest ? newest : [sign("look"), ` ${release(n.record)}`]),
-      by: (/** @type {any} */ n) => release(n.record),
+      cell: (/** @type {any} */ n) => (n.record.version === newest ? newest : [sign("look"), ` ${n.record.version}`]),
+      by: (/** @type {any} */ n) => n.record.version,
     },
     {
       title: "Last seen",
@@ -242,11 +242,4 @@ function standings(members) {
 /** @param {string} a @param {string} b */
 function byVersion(a, b) {
   return a.localeCompare(b, "en", { numeric: true });
-}
-
-/** Releases before 0.4.0 all call themselves 0.1.0, and differ in their revision.
- * @param {{version: string, revision?: number}} record */
-function release({ version, revision }) {
-  if (version !== "0.1.0") return version;
-  return revision ? "0.3.0" : "0.2.0";
 }

@@ -10,7 +10,7 @@ const NO_PART = {
   not_needed: "Training keeps up with the episodes without it.",
   starting: "Its trainer or the newest adapters were not ready in time.",
   too_slow: "It could not compute and send a part before the others finish.",
-  older_release: "It runs an older release.",
+  older_release: "It ran an older release.",
   opted_out: "It runs with --no-shared-steps.",
   cannot_train: "Its device cannot train this job.",
   failed: "It failed in a recent step, and will be asked again.",
@@ -22,7 +22,7 @@ const UNSHARED = {
   full_fine_tuning: "only jobs with LoRA adapters share their steps",
   minibatches: "a step with several minibatches cannot be shared",
   opted_out: "it runs with --no-shared-steps",
-  older_nodes: "the model or one of its servers is still of release 0.3.0 or older",
+  older_nodes: "the model or one of its servers was of an older release",
   short_steps: "a step takes less than a second",
 };
 
