@@ -100,7 +100,7 @@ def train(model: starling.settings.Model, options: argparse.Namespace) -> starli
         # A single CPU gains nothing from sampling while it trains.
         staleness_max=0,
         algorithm="grpo",
-        trainer={"lora": {"rank": 32}, "learning_rate": options.learning_rate},
+        trainer={"lora": {"rank": 32}, "learning_rate": options.learning_rate, "schedule": {"shape": "constant"}},
         **LIMITS,
     )
     began = time.monotonic()

@@ -108,7 +108,7 @@ def main() -> None:
         # On one machine, sampling ahead saves no time.
         staleness_max=0,
         sampling={"max_tokens": 1},
-        trainer={"lora": {"rank": 8}, "learning_rate": 3e-4},
+        trainer={"lora": {"rank": 8, "alpha": 8}, "learning_rate": 3e-4, "schedule": {"shape": "constant"}},
         evaluate={"at_start": True, "at_end": True, "samples": len(heldout) // 2},
         concurrency=8,
         node_options=node_options,

@@ -43,11 +43,11 @@ def main() -> None:
         reward=correct,
         loss=sapo,
         advantage=maxrl if options.maxrl else None,
-        algorithm={"aggregation": "sequence_mean"},
+        algorithm={"preset": "grpo", "aggregation": "sequence_mean"},
         steps=24,
         seed=options.seed,
         sampling={"max_tokens": 3},
-        trainer={"lora": {"rank": 8}, "learning_rate": 3e-4},
+        trainer={"lora": {"rank": 8, "alpha": 8}, "learning_rate": 3e-4, "schedule": {"shape": "constant"}},
         evaluate={"at_start": True, "at_end": True, "samples": 300},
     )
     for step in job:

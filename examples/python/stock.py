@@ -73,7 +73,7 @@ def main() -> None:
         transcripts={"train": map(transcript, train[:32]), "batch_size": 4, "steps": options.warm_start_steps},
         steps=options.steps,
         groups_per_step=4,
-        trainer={"lora": {"rank": 8}, "learning_rate": 3e-4},
+        trainer={"lora": {"rank": 8, "alpha": 8}, "learning_rate": 3e-4, "schedule": {"shape": "constant"}},
         evaluate={"at_start": True, "at_end": True, "samples": options.episodes},
         **common,
     )

@@ -17,7 +17,7 @@ from ._locks import lock
 from ._rows import iterable
 from ._study_jobs import Prune, StudyJobs, Trial, compared_scores
 from ._study_report import T_QUANTILES, Conclusion, concluded, report
-from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints, formulas_in, of_trial, refuse_shared_tasks
+from ._study_settings import SETS, changed, checked_changes, episodes_max, fingerprints, formulas_in, refuse_shared_tasks
 from .settings import Model, Source, StudySettings, Unpack
 
 __all__ = ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
@@ -179,7 +179,7 @@ class Study:
                 journal.confirmations = [Trial(f"{side}-{seed}", own, "", seed) for seed in seeds for side, own in sides.items()]
             journal.is_closed = True
             on_test = {"heldout": self._test}
-            runs = (self._run(journal, jobs, job, {**of_trial(self._settings, job.changes), **on_test}) for job in journal.confirmations)
+            runs = (self._run(journal, jobs, job, {**changed(self._settings, job.changes), **on_test}) for job in journal.confirmations)
             _take_turns(runs, parallel or journal.parallel)
             conclusion = concluded(winner, jobs.model(winner) if winner else None, journal.confirmations)
             self._write(journal, conclusion)
@@ -191,10 +191,10 @@ class Study:
             raise BudgetExceeded("the study is concluded, and its test tasks are used: a further trial needs a new study")
         base = journal.trials[0]
         for trial in new:
-            jobs.check(of_trial(self._settings, trial.changes), base)
+            jobs.check(changed(self._settings, trial.changes), base)
         # The test tasks must not turn out to be unreadable after all trials.
         if not journal.trials[1:]:
-            jobs.check({**of_trial(self._settings, new[0].changes), "heldout": self._test}, base)
+            jobs.check({**changed(self._settings, new[0].changes), "heldout": self._test}, base)
         winner = journal.winner()
         costs = [self._cost(trial.changes) for trial in journal.trials[1:] + new if trial.status == "running"]
         needed = sum(costs) + (episodes_max(self._base_settings()) if base.status == "running" else 0)
@@ -217,7 +217,7 @@ class Study:
         # A trial that never got its turn must not count as interrupted.
         if trial not in journal.trials:
             journal.trials.append(trial)
-        yield from self._run(journal, jobs, trial, of_trial(self._settings, trial.changes), prune, may_fail=True)
+        yield from self._run(journal, jobs, trial, changed(self._settings, trial.changes), prune, may_fail=True)
 
     def _run(
         self, journal: _Journal, jobs: StudyJobs, job: Trial, settings: dict[str, Any], prune: Prune | None = None, may_fail: bool = False

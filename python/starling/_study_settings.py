@@ -31,9 +31,6 @@ _OF_SCORES = ("reward", "reward_weights", "agent", "environment", "episode", "ju
 _OF_MACHINE = ("concurrency", "episode_timeout", "max_error_rate", "data", "node_options")
 # Dynamic sampling spends up to four more steps' worth of episodes on a step.
 _REPLACING_FACTOR = 5
-# The defaults of adapters in `node/job`, and the keys that replace their objective.
-_ALPHA, _DPPO_THRESHOLD = 32, 0.1
-_OF_OBJECTIVE = {"preset", "objective", "correction", "old_policy", "loss"}
 
 
 def dotted(table: Mapping[str, Any], prefix: str = "") -> dict[str, Any]:
@@ -71,26 +68,6 @@ def changed(settings: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str
             table = {"preset": table} if head == "algorithm" else {}
         result[head] = changed(table, {rest: value}) if rest else value
     return result
-
-
-def of_trial(settings: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any]:
-    """The settings of a trial. A job that names its rate or a part of its algorithm loses other defaults of adapters, so a
-    trial that names them first gets those spelled out, and differs from the unchanged settings only in its `changes`."""
-    result = changed(settings, changes)
-    before, after = ({key for key, value in dotted(it).items() if value is not None} for it in (settings, result))
-    if "trainer.lora.rank" not in after or settings.get("teacher") is not None:
-        return result
-    kept: dict[str, Any] = {}
-    if "trainer.learning_rate" in after - before:
-        if "trainer.lora.alpha" not in after:
-            kept["trainer.lora.alpha"] = max(_ALPHA, result["trainer"]["lora"]["rank"])
-        if result["trainer"].get("schedule") is None:
-            kept["trainer.schedule.shape"] = "linear"
-    had_algorithm = any(settings.get(key) is not None for key in ("algorithm", *_TUNABLE_FORMULAS))
-    parts = {key.split(".")[1] for key in after if key.startswith("algorithm.")} | (result.keys() & _TUNABLE_FORMULAS)
-    if parts and not had_algorithm and not isinstance(result.get("algorithm"), str) and not parts & _OF_OBJECTIVE:
-        kept.update({"algorithm.objective": "ratio", "algorithm.correction.dppo_mask.threshold": _DPPO_THRESHOLD})
-    return changed(result, kept)
 
 
 def episodes_max(settings: Mapping[str, Any]) -> int:

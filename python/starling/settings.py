@@ -223,7 +223,7 @@ class KlSettings(TypedDict, total=False):
 
 
 class AlgorithmSettings(TypedDict, total=False):
-    """A preset, and the parts in which the job differs from it."""
+    """The parts in which the job differs from a preset, or from its default algorithm if it names none."""
 
     preset: Preset
     """The algorithm whose parts are the defaults."""

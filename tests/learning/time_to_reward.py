@@ -71,7 +71,7 @@ def seconds_to_goal(server_count: int, seed: int) -> float:
         # At the default rate, this task takes fewer steps than any real job, and few more than it takes to recruit the servers.
         job = pool.submit(
             f"name = 'learn'\nseed = {seed}\nsteps = 1000\nkeep_every = {KEEP_EVERY}\nmodel = {{ name = '{MODEL}', path = 'model' }}\n"
-            f"trainer = {{ lora.rank = 4, learning_rate = 5e-4 }}\n{TASKS}"
+            f"trainer = {{ lora = {{ rank = 4, alpha = 4 }}, learning_rate = 5e-4, schedule.shape = 'constant' }}\n{TASKS}"
         )["job"]
         until(lambda: all(server.get("status")["serving"] for server in servers), 600)
         for server in servers:

@@ -39,7 +39,7 @@ def stopped_job(base: str, server: Node) -> tuple[starling.Job, starling.Step]:
         reward=correct,
         steps=24,
         sampling={"max_tokens": 3},
-        trainer={"lora": {"rank": 8}, "learning_rate": 3e-4},
+        trainer={"lora": {"rank": 8, "alpha": 8}, "learning_rate": 3e-4, "schedule": {"shape": "constant"}},
         evaluate={"at_start": True, "at_end": True, "samples": len(HELDOUT)},
         # Unlike in the README: only a penalty has the KL measured, and no ninth batch may be ready before the stop.
         algorithm={"kl": {"estimator": "k3", "coefficient": 0.001}},

@@ -5,7 +5,6 @@ import unittest
 
 from harness import Node, starling, until
 from small_jobs import ROWS, Case
-from starling._study_settings import of_trial
 
 LORA = {"lora": {"rank": 4, "alpha": 32}}
 
@@ -33,9 +32,9 @@ class Steering(Case):
         self.assertEqual(metric(steps, "learning_rate"), [1e-3, 5e-4])
         self.assertGreater(metric(steps, "update_kl")[0], 0)
 
-    def test_a_trial_of_a_study_changes_only_what_it_names(self):
+    def test_naming_the_default_rate_and_a_part_of_the_algorithm_changes_nothing(self):
         base = {"trainer": {"lora": {"rank": 4}}}
-        tuned = of_trial(base, {"trainer.learning_rate": 1e-3, "algorithm.entropy_bonus": 0})
+        tuned = {"trainer": {"lora": {"rank": 4}, "learning_rate": 1e-3}, "algorithm": {"entropy_bonus": 0}}
         keys = {"tasks": ROWS, "reward": varied, "steps": 3, "staleness_max": 0, "group_size": 8, "sampling": {"max_tokens": 4}}
         jobs = [self.train(model={"name": name, "from": "embedded"}, **keys, **it) for name, it in {"base": base, "trial": tuned}.items()]
         courses = [[metric(steps, name) for name in ("learning_rate", "masked_fraction", "loss")] for steps in map(list, jobs)]

@@ -222,7 +222,7 @@ async fn train_family(family: &str, template: &str, trainer: &str) -> anyhow::Re
 
 #[tokio::test]
 async fn qwen3_5_trains_with_tool_calls() -> anyhow::Result<()> {
-    train_family("qwen3_5", "qwen3_5_think.jinja", LORA).await
+    train_family("qwen3_5", "qwen3_5_think.jinja", "\n[trainer.lora]\nrank = 8\n").await
 }
 
 #[tokio::test]

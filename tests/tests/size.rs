@@ -4,11 +4,14 @@ use anyhow::{Context, ensure};
 use serde_json::{Value, json};
 use starling_checkpoint::tensor_files::{Dtype, SINGLE_FILE, SafetensorsWriter, TensorFiles, TensorSpec};
 use starling_checkpoint::{CheckpointError, Import, LlamaConfig};
+use starling_core::consensus::stored_states;
 use starling_engine::{Checkpoint, Device};
+use starling_storage::{RocksStore, SharedStore};
 use starling_tests::{Job, MODEL, Role, TestMesh, patience, repository, starling, starling_binary, until};
 use std::collections::BTreeMap;
 use std::io::Write;
 use std::path::Path;
+use std::sync::Arc;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -93,6 +96,28 @@ async fn shards_are_exported_as_they_came_or_in_f32() -> anyhow::Result<()> {
     let values = |dir: &Path| Checkpoint::load(dir, &Device::Cpu)?.weights.to_safetensors();
     ensure!(values(&wide)? == values(&mesh.root().join("original"))?);
     mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn only_a_hybrid_model_gets_adapters_on_all_linear_layers_by_default() -> anyhow::Result<()> {
+    let seven = json!(["q_proj", "k_proj", "v_proj", "o_proj", "gate_proj", "up_proj", "down_proj"]);
+    for (kind, expected) in [("linear_attention", json!(["all-linear"])), ("sliding_attention", seven)] {
+        let mut files = sharded("other")?;
+        files.extend(small_files(&json!({ "model_type": "other", "layer_types": [kind] }))?);
+        let mut mesh = server_with(kind, &files).await?;
+        for (name, targets) in [("default", String::new()), ("named", format!("targets = {expected}"))] {
+            let job = Job::tiny(name, 1).write(mesh.root())?;
+            std::fs::write(&job, std::fs::read_to_string(&job)? + &format!("\n[trainer.lora]\nrank = 4\n{targets}"))?;
+            mesh[0].cli_json(&["job", "submit", &job.display().to_string()]).await?;
+        }
+        mesh.stop_all().await?;
+        let store: SharedStore = Arc::new(RocksStore::open_read_only(mesh[0].data().join("store"))?);
+        let (_, state) = stored_states(&store)?.remove(0);
+        let targets: Vec<_> = state.jobs.iter().map(|job| json!(job.spec.trainer.lora)["targets"].take()).collect();
+        ensure!(targets == [expected.clone(), expected], "{targets:?}");
+        mesh.passed();
+    }
     Ok(())
 }
 

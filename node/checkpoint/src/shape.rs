@@ -35,6 +35,8 @@ pub struct ModelShape {
     pub cached_values_per_token: usize,
     /// Whether the language model is a part of a model that also takes images or sound.
     pub is_wrapped: bool,
+    /// Whether some layers have linear attention, a state-space model or a convolution in place of attention.
+    pub is_hybrid: bool,
     /// Whether it is a mixture of experts.
     pub has_experts: bool,
     /// Whether the decoder's linear layers have 4-bit weights.
@@ -65,6 +67,10 @@ impl ModelShape {
         let (kv_heads, head_dim) =
             (find(&["num_key_value_heads"]).unwrap_or(heads), find(&["head_dim"]).unwrap_or(hidden_size / heads));
         let kinds = text["layer_types"].as_array().into_iter().flatten();
+        let is_attention =
+            |kind: &Value| kind.as_str().is_some_and(|it| it.ends_with("attention") && it != "linear_attention");
+        let has_state_space = ["mamba_d_state", "ssm_state_size"].iter().any(|key| text.get(key).is_some());
+        let is_hybrid = has_state_space || !kinds.clone().all(is_attention);
         let without_cache = kinds.filter(|kind| *kind == "linear_attention").count();
         let vocab_size = need(&["vocab_size"])?;
         // transformers has a default for each architecture, and `LlamaConfig` knows those of its own.
@@ -110,6 +116,7 @@ impl ModelShape {
             embedding_parameters,
             cached_values_per_token: (kv_heads * head_dim).saturating_mul(2 * cached),
             is_wrapped,
+            is_hybrid,
             has_experts: experts > 1.0,
             is_int4: int4::is_declared(&whole[int4::KEY])?,
         })
@@ -140,6 +147,19 @@ impl ModelShape {
 mod tests {
     use super::*;
     use serde_json::json;
+
+    #[test]
+    fn only_layers_without_attention_make_a_model_hybrid() {
+        for (key, value, is_hybrid) in [
+            ("layer_types", json!(["sliding_attention", "full_attention"]), false),
+            ("layer_types", json!(["linear_attention", "full_attention"]), true),
+            ("layer_types", json!(["conv", "full_attention"]), true),
+            ("mamba_d_state", json!(128), true),
+        ] {
+            let config = json!({ "vocab_size": 9, "n_embd": 8, "n_layer": 2, "n_positions": 9, key: value });
+            assert_eq!(ModelShape::from_json(config.to_string().as_bytes()).unwrap().is_hybrid, is_hybrid, "{config}");
+        }
+    }
 
     #[test]
     fn a_wrapper_has_its_shape_under_text_config_and_linear_attention_has_no_cache() {

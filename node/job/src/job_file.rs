@@ -3,6 +3,7 @@
 //! Two stages: [`JobFile`] is the typed text, with unknown keys refused; [`JobFile::read_tasks`] reads the
 //! task files it names.
 
+mod algorithm;
 mod episode;
 mod json;
 mod learning_rate;
@@ -15,14 +16,11 @@ use crate::task_source::TaskSource;
 use crate::text_or_table::text_or_table;
 use anyhow::{Context, anyhow, bail};
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
-use serde::de::{DeserializeOwned, IntoDeserializer, MapAccess, SeqAccess, Unexpected, Visitor};
+use serde::de::{DeserializeOwned, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
 use starling_protocol::advantage::AdvantageRule;
-use starling_protocol::algorithm::{
-    Aggregation, AlgorithmSpec, Bounds, Correction, Objective, OldPolicy, Preset, ReferenceKl,
-};
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
-use starling_protocol::job::{CollectionRule, EvaluateSpec, Sampling, Schedule, TrainerSpec, WeightDtype};
+use starling_protocol::job::{CollectionRule, EvaluateSpec, Sampling, ScheduleShape, TrainerSpec, WeightDtype};
 use starling_protocol::judge::{JudgeModel, JudgeSpec, JudgedBy};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::mix::TaskWeight;
@@ -33,6 +31,7 @@ use starling_protocol::timeline::HistoryRule;
 use starling_protocol::{ModelName, NodeId};
 use std::collections::BTreeMap;
 
+pub use algorithm::AlgorithmChoice;
 pub use episode::EpisodeTable;
 pub use learning_rate::default_learning_rate;
 pub use reading::{ReadJob, read_job};
@@ -59,7 +58,7 @@ pub struct JobFile {
     /// When a step's batch is complete; `None`: the algorithm's default.
     #[serde(default)]
     pub collection: Option<CollectionRule>,
-    /// Number of versions by which a rollout may lag; `None`: 1, or 4 in a LoRA job with volunteers.
+    /// Number of versions by which a rollout may lag; `None`: the default for this algorithm and pool.
     #[serde(default)]
     pub staleness_max: Option<u32>,
     /// Number of holders of a rollout.
@@ -87,8 +86,9 @@ pub struct JobFile {
     pub timelines: HistoryRule,
     #[serde(default)]
     pub trainer: TrainerTable,
-    /// Advantages and loss; `None`: the default for this kind of job.
-    pub algorithm: Option<AlgorithmChoice>,
+    /// Advantages and loss.
+    #[serde(default)]
+    pub algorithm: AlgorithmChoice,
     /// At least one set, or `"callers"`. A job without them trains on `transcripts` alone.
     pub tasks: Option<TasksChoice>,
     /// Conversations for supervised training, which runs before that on `tasks`.
@@ -253,13 +253,22 @@ pub struct TrainerTable {
     betas: [f64; 2],
     max_grad_norm: f64,
     minibatches: u32,
-    /// `None`: the default for this kind of job.
-    schedule: Option<Schedule>,
+    schedule: ScheduleTable,
     mismatch_kl_alarm: f64,
     update_kl_target: Option<f64>,
     gradient_checkpointing: bool,
     dtype: WeightDtype,
     lora: Option<LoraTable>,
+}
+
+/// `[trainer.schedule]`.
+#[derive(Debug, Clone, Copy, Default, Deserialize)]
+#[serde(deny_unknown_fields, default)]
+struct ScheduleTable {
+    /// `None`: the default for this kind of job.
+    shape: Option<ScheduleShape>,
+    warmup_steps: u64,
+    final_fraction: f64,
 }
 
 /// `[trainer.lora]`.
@@ -282,7 +291,8 @@ fn targets<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<Vec<Lora
 }
 
 impl LoraTable {
-    /// The spec with its defaults: a scale of 1 unless that needs less than `alpha_min`, and Llama's seven linear layers.
+    /// The spec with its defaults: a scale of 1 unless that needs less than `alpha_min`, and Llama's seven linear layers,
+    /// which the node replaces for a hybrid model.
     fn spec(&self, alpha_min: u32) -> LoraSpec {
         LoraSpec {
             rank: self.rank,
@@ -301,63 +311,12 @@ impl Default for TrainerTable {
             betas: [t.betas.0, t.betas.1],
             max_grad_norm: t.max_grad_norm,
             minibatches: t.minibatches,
-            schedule: None,
+            schedule: ScheduleTable::default(),
             mismatch_kl_alarm: t.mismatch_kl_alarm,
             update_kl_target: t.update_kl_target,
             gradient_checkpointing: t.gradient_checkpointing,
             dtype: t.dtype,
             lora: None,
-        }
-    }
-}
-
-/// `algorithm = "dapo"`, or `[algorithm]` with the differences from a preset.
-#[derive(Debug, Clone, Default, PartialEq)]
-pub struct AlgorithmChoice(AlgorithmTable);
-
-/// `[algorithm]`. Keys that are left out are as in the preset.
-#[derive(Debug, Clone, Default, PartialEq, Deserialize)]
-#[serde(deny_unknown_fields, default)]
-struct AlgorithmTable {
-    preset: Preset,
-    advantage: Option<AdvantageRule>,
-    objective: Option<Objective>,
-    old_policy: Option<OldPolicy>,
-    correction: Option<Correction>,
-    outlier_guard: Option<Bounds>,
-    aggregation: Option<Aggregation>,
-    kl: Option<ReferenceKl>,
-    mismatch_penalty: Option<f32>,
-    entropy_bonus: Option<f32>,
-}
-
-impl<'de> Deserialize<'de> for AlgorithmChoice {
-    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        let from_text = |name: &str| {
-            let preset =
-                Preset::deserialize(name.into_deserializer()).map_err(|e: serde::de::value::Error| e.to_string())?;
-            Ok(AlgorithmTable { preset, ..AlgorithmTable::default() })
-        };
-        text_or_table(d, "an algorithm's name, or a table of its parts", from_text).map(Self)
-    }
-}
-
-impl AlgorithmChoice {
-    /// The preset with the file's changes.
-    fn spec(&self, max_tokens: u32) -> AlgorithmSpec {
-        let t = &self.0;
-        let base = t.preset.spec(max_tokens);
-        AlgorithmSpec {
-            preset: t.preset,
-            advantage: t.advantage.clone().unwrap_or(base.advantage),
-            objective: t.objective.clone().unwrap_or(base.objective),
-            old_policy: t.old_policy.unwrap_or(base.old_policy),
-            correction: t.correction.unwrap_or(base.correction),
-            outlier_guard: t.outlier_guard.or(base.outlier_guard),
-            aggregation: t.aggregation.unwrap_or(base.aggregation),
-            kl: t.kl.unwrap_or(base.kl),
-            mismatch_penalty: t.mismatch_penalty.unwrap_or(base.mismatch_penalty),
-            entropy_bonus: t.entropy_bonus.unwrap_or(base.entropy_bonus),
         }
     }
 }
@@ -490,7 +449,7 @@ pub struct EvaluateTable {
     at_start: bool,
     at_end: bool,
     every: u64,
-    /// Sampled episodes; without this key and `greedy` it is [`EVALUATED`].
+    /// Sampled episodes; without this key and greedy ones it is [`EVALUATED`].
     samples: Option<u32>,
     greedy: Option<u32>,
     pass_reward: f32,
@@ -511,7 +470,7 @@ impl EvaluateTable {
         let Self { at_start, at_end, every, samples, greedy, pass_reward, patience } = *self;
         let spec =
             EvaluateSpec { at_start, at_end, every, samples: 0, greedy: greedy.unwrap_or(0), pass_reward, patience };
-        let samples = samples.unwrap_or(if spec.is_some() && greedy.is_none() { EVALUATED } else { 0 });
+        let samples = samples.unwrap_or(if spec.is_some() && spec.greedy == 0 { EVALUATED } else { 0 });
         EvaluateSpec { samples, ..spec }
     }
 }
@@ -556,12 +515,21 @@ impl JobFile {
     /// # Errors
     /// What was expected, with the line and column in TOML, and with the path of the key in JSON.
     pub fn parse(text: &str) -> anyhow::Result<Self> {
-        let mut file: Self = if json::is_json(text) { json::parse(text)? } else { from_toml(text)? };
-        if file.resume {
-            file.named =
-                resuming::named_in(if json::is_json(text) { serde_json::from_str(text)? } else { from_toml(text)? });
+        let (file, keys): (Self, _) = match json::is_json(text) {
+            true => (json::parse(text)?, serde_json::from_str(text)?),
+            false => (from_toml(text)?, from_toml(text)?),
+        };
+        file.with_keys(keys)
+    }
+
+    /// The file with what follows from which `keys` it has written out.
+    fn with_keys(mut self, mut keys: serde_json::Value) -> anyhow::Result<Self> {
+        json::remove_nulls(&mut keys);
+        self.algorithm.fill_parts(self.base_algorithm(), &keys["algorithm"]).context("algorithm")?;
+        if self.resume {
+            self.named = resuming::named_in(keys);
         }
-        Ok(file)
+        Ok(self)
     }
 
     /// A job that trains nothing and evaluates `model` once, on one set.
@@ -607,7 +575,7 @@ impl JobFile {
             sampling: SamplingTable::default(),
             timelines: HistoryRule::default(),
             trainer: TrainerTable::default(),
-            algorithm: None,
+            algorithm: AlgorithmChoice::default(),
             tasks: Some(TasksChoice::Sets(vec![set])),
             transcripts: None,
             teacher: None,

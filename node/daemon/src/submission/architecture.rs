@@ -29,6 +29,11 @@ impl Architecture {
         }
     }
 
+    /// Whether some layers have no softmax attention, and so lack the names of Llama's projections.
+    pub(super) fn is_hybrid(&self) -> bool {
+        matches!(self, Self::External(shape) if shape.is_hybrid)
+    }
+
     pub(super) fn warnings(&self, core: &NodeCore, spec: &JobSpec) -> Vec<String> {
         let serves = |record: &NodeRecord| record.models.iter().any(|it| it.model == spec.model && it.is_external());
         let (own, has_external) = (core.hosting().capabilities(), core.membership().live_records().iter().any(serves));

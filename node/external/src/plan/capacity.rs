@@ -78,6 +78,7 @@ fn typical_shape(parameters: u64) -> ModelShape {
         embedding_parameters: 0,
         cached_values_per_token: 2 * 1024 * layers,
         is_wrapped: false,
+        is_hybrid: false,
         has_experts: false,
         is_int4: false,
     }

@@ -23,6 +23,7 @@ fn qwen3(hidden_size: usize, layers: usize, millions: u64) -> Model {
         embedding_parameters: 151_936 * hidden_size as u64,
         cached_values_per_token: 2 * 1024 * layers,
         is_wrapped: false,
+        is_hybrid: false,
         has_experts: false,
         is_int4: false,
     };

@@ -4,7 +4,7 @@ use super::JobFile;
 use crate::error::KeyError;
 use anyhow::Context;
 use serde::de::{self, Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
-use serde_json::Value;
+use serde_json::{Map, Value};
 use std::collections::BTreeSet;
 
 /// No TOML document begins with a brace.
@@ -23,6 +23,21 @@ pub(super) fn parse(text: &str) -> anyhow::Result<JobFile> {
 pub(super) fn from_value(mut job: Value) -> anyhow::Result<JobFile> {
     remove_nulls(&mut job);
     serde_path_to_error::deserialize(job).map_err(with_key)
+}
+
+/// Changes the keys of a table one by one. A choice such as `{ clip = … }` is replaced by another, and a formula as a whole.
+pub(super) fn merge(stored: &mut Value, changes: &Value) {
+    let replaces = |stored: &Map<String, Value>, changes: &Map<String, Value>| {
+        changes.contains_key("formula") || stored.len() == 1 && changes.keys().any(|key| !stored.contains_key(key))
+    };
+    match (stored, changes) {
+        (Value::Object(stored), Value::Object(changes)) if !replaces(stored, changes) => {
+            for (key, value) in changes {
+                merge(stored.entry(key).or_insert(Value::Null), value);
+            }
+        }
+        (stored, _) => stored.clone_from(changes),
+    }
 }
 
 fn with_key(error: serde_path_to_error::Error<serde_json::Error>) -> anyhow::Error {

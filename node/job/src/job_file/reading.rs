@@ -1,7 +1,7 @@
 //! From the keys of a job file to a submission, with the task sets that they name.
 
 use super::transcripts::{self, TranscriptsChoice};
-use super::{AlgorithmChoice, JobFile, SamplingTable, StrangersChoice, TasksChoice};
+use super::{JobFile, SamplingTable, ScheduleTable, StrangersChoice, TasksChoice};
 use crate::error::SourceError;
 use crate::model_source::HubParts;
 use crate::task_counts::TaskCount;
@@ -141,7 +141,8 @@ impl JobFile {
             let (count, datasets) = reader.counts.last().map(|it| (it.train, it.datasets.clone())).unwrap_or_default();
             if self.tasks.is_some() {
                 let mut spec = JobSpec { datasets, ..t.warm_start(&spec, set, count) };
-                spec.trainer.lora = self.trainer.lora.as_ref().map(|lora| lora.spec(0));
+                // The job's alpha goes with the rate for rewards, and the warm start has a rate of its own.
+                spec.trainer.lora.iter_mut().for_each(|lora| lora.alpha = lora.rank.into());
                 spec.validate().context("transcripts")?;
                 warm_start = Some(WarmStart { spec, chooses_learning_rate: t.learning_rate.is_none() });
             } else {
@@ -149,10 +150,7 @@ impl JobFile {
                     t.steps.is_none(),
                     "transcripts.steps: expected none in a job without `tasks`, whose `steps` count"
                 );
-                ensure!(
-                    self.algorithm.as_ref().is_none_or(|named| *named == AlgorithmChoice::default()),
-                    "algorithm: expected none in a job without `tasks`"
-                );
+                ensure!(!self.algorithm.changes_grpo(), "algorithm: expected none in a job without `tasks`");
                 spec = JobSpec { datasets, ..t.supervised(spec, set) };
                 has_rate |= t.learning_rate.is_some();
             }
@@ -167,6 +165,7 @@ impl JobFile {
         let submission = Submission {
             only_existing: model.from == Some(ModelOrigin::Mesh),
             chooses_learning_rate: !has_rate && spec.steps > 0,
+            chooses_lora_targets: self.trainer.lora.as_ref().is_some_and(|lora| lora.targets.is_none()),
             pool_staleness_max,
             model_parts: model_on_hub.named(&model),
             teacher_parts: teacher_on_hub.iter().zip(&teacher).flat_map(|(hub, source)| hub.named(source)).collect(),
@@ -194,6 +193,10 @@ impl JobFile {
 
     /// Only the node knows whether a job without volunteers has a pool.
     fn default_staleness(&self) -> u32 {
+        if self.algorithm().ignores_sampler() {
+            // Its gradient is right only for episodes of the policy that it trains.
+            return 0;
+        }
         self.pool_staleness_max().filter(|_| matches!(self.strangers, StrangersChoice::Checked)).unwrap_or(1)
     }
 
@@ -202,23 +205,20 @@ impl JobFile {
         self.trainer.lora.is_some() && self.teacher.is_none() && self.tasks.is_some()
     }
 
-    fn algorithm(&self) -> AlgorithmSpec {
-        match &self.algorithm {
-            Some(named) => named.spec(self.sampling.max_tokens),
-            None if self.trains_adapters_by_rewards() => AlgorithmSpec::for_adapters(),
-            None => AlgorithmSpec::default(),
-        }
+    pub(super) fn base_algorithm(&self) -> AlgorithmSpec {
+        let default =
+            if self.trains_adapters_by_rewards() { AlgorithmSpec::for_adapters() } else { Default::default() };
+        self.algorithm.base(default, self.sampling.max_tokens)
     }
 
-    /// Whether alpha and the schedule get the defaults for adapters. They would change the meaning of a rate that the user
-    /// has tuned.
-    fn has_default_updates(&self) -> bool {
-        self.trains_adapters_by_rewards() && self.trainer.learning_rate.is_none()
+    fn algorithm(&self) -> AlgorithmSpec {
+        self.algorithm.over(self.base_algorithm())
     }
 
     fn schedule(&self) -> Schedule {
-        let shape = if self.has_default_updates() { ScheduleShape::Linear } else { ScheduleShape::Constant };
-        self.trainer.schedule.unwrap_or(Schedule { shape, ..Schedule::default() })
+        let ScheduleTable { shape, warmup_steps, final_fraction } = self.trainer.schedule;
+        let default = if self.trains_adapters_by_rewards() { ScheduleShape::Linear } else { ScheduleShape::Constant };
+        Schedule { shape: shape.unwrap_or(default), warmup_steps, final_fraction }
     }
 
     pub(super) fn without_tasks(&self) -> anyhow::Result<JobSpec> {
@@ -254,7 +254,7 @@ impl JobFile {
                 schedule: self.schedule(),
                 mismatch_kl_alarm: t.mismatch_kl_alarm,
                 algorithm: self.algorithm(),
-                lora: t.lora.as_ref().map(|lora| lora.spec(if self.has_default_updates() { ALPHA } else { 0 })),
+                lora: t.lora.as_ref().map(|lora| lora.spec(if self.trains_adapters_by_rewards() { ALPHA } else { 0 })),
                 gradient_checkpointing: t.gradient_checkpointing,
                 dtype: t.dtype,
                 update_kl_target: t.update_kl_target,

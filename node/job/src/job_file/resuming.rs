@@ -2,7 +2,8 @@
 //!
 //! The stored settings are written out as a job file, so that changes are read and refused as in any other.
 
-use super::{from_toml, json};
+use super::from_toml;
+use super::json::{self, merge};
 use anyhow::{Context, bail, ensure};
 use serde_json::{Map, Value, json};
 use starling_protocol::job::JobSpec;
@@ -31,7 +32,6 @@ const OF_FILE: &[&str] = &[
 
 /// The settings that a job file names, without those that are [`OF_FILE`].
 pub(super) fn named_in(mut file: Value) -> Keys {
-    json::remove_nulls(&mut file);
     if file["tasks"].is_null() {
         let transcripts = file["transcripts"].clone();
         if let Some(size) = transcripts.get("batch_size") {
@@ -94,9 +94,14 @@ pub fn resumed_spec(stored: &JobSpec, changes: &Keys, mut frame: JobSpec) -> any
         keys["algorithm"].take();
     }
     merge(&mut keys, &changes.clone().into());
-    let mut spec = json::from_value(keys)?.without_tasks()?;
+    let mut spec = json::from_value(keys.clone())?.with_keys(keys)?.without_tasks()?;
     if algorithm.is_none() {
         spec.trainer.algorithm = stored.trainer.algorithm.clone();
+    }
+    // The stored staleness was chosen for an algorithm that corrects it.
+    let loses_correction = spec.trainer.algorithm.ignores_sampler() && !stored.trainer.algorithm.ignores_sampler();
+    if loses_correction && !changes.contains_key("staleness_max") {
+        spec.staleness_max = 0;
     }
     // The node has spelled `all-linear` out.
     if let (Some(lora), Some(before)) = (&mut spec.trainer.lora, &stored.trainer.lora)
@@ -138,7 +143,7 @@ pub fn resumed_spec(stored: &JobSpec, changes: &Keys, mut frame: JobSpec) -> any
 }
 
 /// A job file that leaves none of these settings to a default.
-fn keys_of(spec: &JobSpec) -> Value {
+pub(super) fn keys_of(spec: &JobSpec) -> Value {
     let mut trainer = json!(spec.trainer);
     let algorithm = trainer["algorithm"].take();
     let mut evaluate = json!(spec.evaluate);
@@ -173,21 +178,6 @@ fn keys_of(spec: &JobSpec) -> Value {
         "algorithm": algorithm,
         "evaluate": evaluate,
     })
-}
-
-/// Changes the keys of a table one by one. A choice such as `{ clip = … }` is replaced by another, and a formula as a whole.
-fn merge(stored: &mut Value, changes: &Value) {
-    let replaces = |stored: &Keys, changes: &Keys| {
-        changes.contains_key("formula") || stored.len() == 1 && changes.keys().any(|key| !stored.contains_key(key))
-    };
-    match (stored, changes) {
-        (Value::Object(stored), Value::Object(changes)) if !replaces(stored, changes) => {
-            for (key, value) in changes {
-                merge(stored.entry(key).or_insert(Value::Null), value);
-            }
-        }
-        (stored, _) => stored.clone_from(changes),
-    }
 }
 
 #[cfg(test)]
@@ -227,6 +217,12 @@ mod tests {
         }
         let dapo = spec_of(&format!("{UNUSUAL}algorithm = 'dapo'"));
         assert_eq!(resumed(&spec_of(UNUSUAL), &["algorithm=dapo"]).unwrap(), dapo);
+    }
+
+    #[test]
+    fn a_change_to_an_algorithm_without_a_correction_trains_on_policy() {
+        let staleness = |changes: &[&str]| resumed(&spec_of(UNUSUAL), changes).unwrap().staleness_max;
+        assert_eq!([staleness(&["algorithm=rloo"]), staleness(&["algorithm=rloo", "staleness_max=1"])], [0, 1]);
     }
 
     #[test]

@@ -1,7 +1,9 @@
 use super::*;
 use futures::executor::block_on;
 use starling_api::types::jobs::ModelOrigin;
+use starling_protocol::algorithm::{Aggregation, AlgorithmSpec, Bounds, Correction, Objective, Preset};
 use starling_protocol::job::JobSpec;
+use starling_protocol::job::Schedule;
 use starling_protocol::judge::Judging;
 use starling_protocol::mix::{BySuccess, Ramp};
 use starling_protocol::timeline::CompareLevel;
@@ -206,8 +208,77 @@ fn only_what_a_job_with_adapters_leaves_open_gets_the_defaults_for_stale_batches
     ] {
         assert_eq!(chosen(rest), expected, "{rest}");
     }
-    let (_, alpha, shape, is_masked) = chosen("trainer={lora.rank=4,learning_rate=3e-4}\nalgorithm={}");
-    assert_eq!((alpha, shape, is_masked), (4.0, Constant, false), "a named rate and algorithm keep their meaning");
+}
+
+/// The path and the value of each key below `value`.
+fn leaves(path: &str, value: &serde_json::Value) -> Vec<String> {
+    match value {
+        serde_json::Value::Null => Vec::new(),
+        serde_json::Value::Object(keys) => {
+            keys.iter().flat_map(|(key, it)| leaves(&format!("{path}.{key}"), it)).collect()
+        }
+        _ => vec![format!("{}={value}", &path[1..])],
+    }
+}
+
+#[test]
+fn naming_the_default_of_any_key_gives_the_same_job() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("t.jsonl"), r#"{"id":"a","prompt":"1+1=","completion":"2"}"#).unwrap();
+    let resolved = |assignments: &[String]| {
+        let text = serde_json::to_string(&changes_of(assignments).unwrap()).unwrap();
+        let mut submission = block_on(JobFile::parse(&text).unwrap().into_submission(dir.path())).unwrap();
+        if submission.chooses_learning_rate {
+            submission.spec.trainer.learning_rate = default_learning_rate(&submission.spec, 135_000_000);
+        }
+        (submission.spec, submission.warm_start.map(|stage| stage.spec))
+    };
+    let tasks = "tasks=[{name='t',train='t.jsonl',heldout='t.jsonl'}]";
+    let mut kinds = vec![
+        vec![tasks],
+        vec![tasks, "evaluate.at_end=true"],
+        vec![tasks, "trainer.lora.rank=4"],
+        vec![tasks, "trainer.lora.rank=64", "groups_per_step=256", "strangers=checked"],
+        vec![tasks, "trainer.lora.rank=4", "transcripts=t.jsonl"],
+        vec![tasks, "trainer.lora.rank=4", "teacher={model={name='big'}}"],
+        vec!["trainer.lora.rank=4", "transcripts=t.jsonl"],
+    ];
+    let presets = Preset::ALL.map(|preset| format!("algorithm.preset={}", serde_json::json!(preset)));
+    kinds.extend(presets.iter().map(|preset| vec![tasks, "trainer.lora.rank=4", preset]));
+    for kind in kinds {
+        let file: Vec<String> =
+            ["name=a", "steps=9", "model.name=m"].iter().chain(&kind).map(|&it| it.into()).collect();
+        let default = resolved(&file);
+        let mut keys = resuming::keys_of(&default.0);
+        keys["model"].take();
+        // A preset stands for all parts, and a job without tasks takes no algorithm.
+        keys["algorithm"]["preset"].take();
+        if default.0.supervised {
+            keys["algorithm"].take();
+        }
+        let assignments = leaves("", &keys);
+        assert!(assignments.len() > 30, "{assignments:?}");
+        for assignment in assignments.into_iter().filter(|it| !it.starts_with("trainer.former_versions")) {
+            let named = [&file[..], std::slice::from_ref(&assignment)].concat();
+            assert_eq!(resolved(&named), default, "{kind:?} with {assignment}");
+        }
+    }
+}
+
+#[test]
+fn a_setting_changes_only_itself() {
+    let default = job("trainer.lora.rank=4").unwrap().trainer;
+    let with = |key: &str| job(&format!("trainer.lora.rank=4\n{key}")).unwrap().trainer;
+    assert_eq!(with("trainer.learning_rate=3e-3"), TrainerSpec { learning_rate: 3e-3, ..default.clone() });
+    assert_eq!(with("trainer.schedule.warmup_steps=2").schedule, Schedule { warmup_steps: 2, ..default.schedule });
+    assert_eq!(
+        with("algorithm.entropy_bonus=0.5").algorithm,
+        AlgorithmSpec { entropy_bonus: 0.5, ..default.algorithm }
+    );
+    let clip = with("algorithm={preset='dapo',objective.clip.low=0.1}").algorithm.objective;
+    assert_eq!(clip, Objective::Clip { low: 0.1, high: 0.28, ratio_max: None });
+    let error = job("algorithm.objective.clip.ratio_max=inf").unwrap_err();
+    assert!(format!("{error:#}").contains("ratio_max"), "{error:#}");
 }
 
 #[test]
@@ -283,6 +354,11 @@ fn only_a_lora_job_with_volunteers_and_an_importance_ratio_allows_a_staleness_of
     let staleness = |keys: &[&str]| job(&keys.join("\n")).unwrap().staleness_max;
     let (lora, checked) = ("trainer.lora.rank=4", "strangers='checked'");
     assert_eq!([staleness(&[lora, checked]), staleness(&[lora, "strangers='trusted'"])], [4, 1]);
-    assert_eq!([staleness(&[lora]), staleness(&[checked]), staleness(&[lora, checked, "algorithm='rloo'"])], [1; 3]);
+    assert_eq!([staleness(&[lora]), staleness(&[checked])], [1; 2]);
     assert_eq!(staleness(&[lora, checked, "staleness_max=0"]), 0);
+    for preset in ["rloo", "ppo", "gspo"] {
+        let algorithm = format!("algorithm='{preset}'");
+        assert_eq!([staleness(&[&algorithm]), staleness(&[lora, checked, &algorithm])], [0, 0], "{preset}");
+        assert_eq!(staleness(&[&algorithm, "staleness_max=2"]), 2);
+    }
 }

@@ -48,14 +48,15 @@ impl Node {
         let mut server = Server::start(args, dir, "node", &words)?;
         server.serves(0).await?;
         let Shape { groups, group_size, new_tokens, learning_rate, .. } = shape;
-        let lora = shape.lora_rank.map(|rank| format!("lora = {{ rank = {rank} }}")).unwrap_or_default();
+        let lora =
+            shape.lora_rank.map(|rank| format!("lora = {{ rank = {rank}, alpha = {rank} }}")).unwrap_or_default();
         // One step warms up, and another stays open, so that no measured step ends the job.
         let (steps, dtype) = (args.runs + 2, &args.step.dtype);
         let job = format!(
             "name = \"step\"\nsteps = {steps}\ngroups_per_step = {groups}\ngroup_size = {group_size}\n\
              staleness_max = 0\ntasks = \"callers\"\nlease_ttl_s = 3600\n[sampling]\nmax_tokens = {new_tokens}\n\
              [model]\nname = \"{MODEL}\"\nfrom = \"mesh\"\n\
-             [trainer]\nlearning_rate = {learning_rate:e}\ndtype = \"{dtype}\"\n{lora}\n"
+             [trainer]\nlearning_rate = {learning_rate:e}\nschedule.shape = \"constant\"\ndtype = \"{dtype}\"\n{lora}\n"
         );
         let file = dir.join("job.toml");
         std::fs::write(&file, job)?;

@@ -237,6 +237,7 @@ pub(super) fn read(
         top_k: keys.count_or_unset("ajet.rollout.top_k")?.unwrap_or(default.top_k),
         max_tokens: keys.count("ajet.rollout.max_response_length_in_one_turn")?.unwrap_or(4096),
     };
+    let trainer = trainer(&mut keys, steps, sampling.max_tokens)?;
     let spec = JobSpec {
         name: keys.text("ajet.experiment_name")?.unwrap_or_else(|| "agentjet".into()),
         model: model.name.clone(),
@@ -245,7 +246,7 @@ pub(super) fn read(
         groups_per_step: keys.count("ajet.data.train_batch_size")?.unwrap_or(32),
         group_size: keys.count("ajet.rollout.num_repeat")?.unwrap_or(4),
         collection: method.unwrap_or_default(),
-        staleness_max: 1,
+        staleness_max: u32::from(!trainer.algorithm.ignores_sampler()),
         replication: 2,
         lease_ttl_ms: 60_000,
         optimizer_state_every: 1,
@@ -261,7 +262,7 @@ pub(super) fn read(
         teacher: None,
         datasets: Vec::new(),
         warm_start: None,
-        trainer: trainer(&mut keys, steps, sampling.max_tokens)?,
+        trainer,
         sampling,
         timelines: HistoryRule::default(),
         tasks: Vec::new(),
@@ -337,8 +338,7 @@ fn trainer(keys: &mut Keys, steps: u64, max_tokens: u32) -> Result<TrainerSpec, 
         Value::String(all) if all == "all-linear" => Some(vec![LoraTarget::AllLinear]),
         list => serde_json::from_value(list.clone()).ok(),
     })?;
-    let lora =
-        LoraSpec { rank, alpha: alpha.unwrap_or(16.0), targets: targets.unwrap_or_else(|| LoraTarget::ALL.to_vec()) };
+    let lora = LoraSpec { rank, alpha: alpha.unwrap_or(16.0), targets: targets.unwrap_or(vec![LoraTarget::AllLinear]) };
     let ours = TrainerSpec::default();
     Ok(TrainerSpec {
         learning_rate: learning_rate.unwrap_or(ours.learning_rate),
