@@ -114,6 +114,8 @@ class Study:
     def __init__(self, directory: Path, settings: dict[str, Any], budget: int, seeds: int) -> None:
         self.report, self._file = directory / "report.md", directory / "study.json"
         if not self._file.exists():
+            if self.report.exists():
+                raise Error(f"expected a study or no {self.report.name} in {directory}, got a file that the study's report would replace; name another directory")
             refuse_shared_tasks(settings)
         self._fingerprints = fingerprints({**settings, "budget": budget, "seeds": seeds})
         self._test, self._settings, self._budget, self._seeds = settings.pop("test"), settings, budget, seeds

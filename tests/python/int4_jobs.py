@@ -117,7 +117,13 @@ class FourBits(Case):
             return f"{done.returncode} {done.stdout}{done.stderr}"
 
         install = "engine install llama.cpp --from github"
-        self.assertRegex(run(install, whole[:60]), "(?s)^1.*is not verified.*from GitHub: cannot unpack")
+        self.assertRegex(run(install, whole), "(?s)^1.*nothing is installed without it.*404")
+        for content, digest, refusal in [
+            (whole, None, "nothing is installed without it.*lists none"),
+            (whole[:60], f"sha256:{hashlib.sha256(whole[:60]).hexdigest()}", "from GitHub: cannot unpack"),
+        ]:
+            listed.write_text(json.dumps({"assets": [{"name": file.name, "digest": digest}]}))
+            self.assertRegex(run(install, content), f"(?s)^1.*{refusal}")
         listed.write_text(json.dumps({"assets": [{"name": file.name, "digest": f"sha256:{hashlib.sha256(whole).hexdigest()}"}]}))
         self.assertRegex(run(install, whole + b"x"), "(?s)^1.*expected the hash sha256:")
         self.assertRegex(run("node run --role server --engine llama.cpp"), "(?s)^2.*run `starling engine install llama.cpp`")

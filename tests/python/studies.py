@@ -72,6 +72,19 @@ class Studies(Case):
         self.assertEqual(run(-1), said[-1:])
         command("model", "drop", *copies())
 
+    def test_neither_a_study_nor_the_skill_replaces_a_file_of_the_user(self):
+        report, skill = self.out / "report.md", self.out / "starling/SKILL.md"
+        skill.parent.mkdir(parents=True)
+        install = [sys.executable, "-m", "starling.skill", self.out]
+        for _ in range(2):
+            subprocess.run(install, env=ENVIRONMENT, check=True)
+        for file in (report, skill):
+            file.write_text("mine")
+        with self.assertRaisesRegex(starling.Error, "report would replace; name another directory"):
+            self.study()
+        self.assertEqual(subprocess.run(install, env=ENVIRONMENT, check=False).returncode, 2)
+        self.assertEqual([report.read_text(), skill.read_text()], ["mine", "mine"])
+
     def test_bad_trials_start_nothing(self):
         study = self.study()
         for changes, message in [

@@ -75,6 +75,37 @@ async fn the_command_line_refuses_and_names_what_is_wrong() -> anyhow::Result<()
 }
 
 #[tokio::test]
+async fn no_command_replaces_a_file_that_it_did_not_write() -> anyhow::Result<()> {
+    let sim = ["sim", "calm", "--seeds", "1", "--report"];
+    for (command, place, own) in [
+        (&["demo", "--report"][..], "", &["index.html", "curve.svg", "summary.json", "steps.json", "nodes/a"][..]),
+        (&sim, "", &["index.html", "trace.json"]),
+        (&["bench", "gpu", "--report"], "a.json", &["a.json", "a.partial"]),
+        (&["pretrain", "--out"], "", &["config.json", "model.safetensors", "tokenizer.json"]),
+    ] {
+        for name in own {
+            let (folder, data) = (tempfile::tempdir()?, tempfile::tempdir()?);
+            let file = folder.path().join(name);
+            std::fs::create_dir_all(file.parent().context("a folder")?)?;
+            std::fs::write(&file, "mine")?;
+            let (data, place) = (data.path().display().to_string(), folder.path().join(place).display().to_string());
+            let output = starling(&[&["--data", &data], command, &[&place]].concat()).await?;
+            output.ensure_refused(&["would be lost", name.trim_end_matches("/a")])?;
+            ensure!(
+                std::fs::read(&file)? == b"mine" && std::fs::read_dir(&folder)?.count() == 1,
+                "{command:?}: {name}"
+            );
+        }
+    }
+    let folder = tempfile::tempdir()?;
+    for _ in 0..2 {
+        let output = starling(&[&sim[..], &[&folder.path().display().to_string()]].concat()).await?;
+        ensure!(output.code == Some(0), "an earlier report is replaced: {output:?}");
+    }
+    Ok(())
+}
+
+#[tokio::test]
 async fn a_ticket_that_is_of_no_use_here_is_bad_input() -> anyhow::Result<()> {
     let folder = tempfile::tempdir()?;
     let data = folder.path().display().to_string();

@@ -118,6 +118,12 @@ async fn watched_and_reported(mesh: &TestMesh, job: &str) -> anyhow::Result<()> 
     ensure!(page.contains("<title>life</title>") && page.contains("class=\"curve\""), "{page}");
     let figures: Vec<Value> = serde_json::from_slice(&std::fs::read(out.join("steps.json"))?)?;
     ensure!(figures.len() == steps.len() && figures[0]["reward"] == steps[0]["metrics"]["reward"], "{figures:?}");
+    // An earlier report is replaced.
+    mesh[0].cli_json(&["job", "report", "--out", &out.display().to_string()]).await?;
+    std::fs::write(out.join("summary.json"), "mine")?;
+    let refused = mesh[0].cli(&["job", "report", "--out", &out.display().to_string()]).await?;
+    refused.ensure_refused(&["--out", "summary.json"])?;
+    ensure!(std::fs::read(out.join("summary.json"))? == b"mine", "the user's file stays");
     Ok(())
 }
 

@@ -41,6 +41,7 @@ mod publish;
 mod real_model;
 mod released;
 mod scaling;
+mod secrets;
 mod setup;
 mod shared_steps;
 mod size;

@@ -3,9 +3,10 @@
 //! A plain tar: names in order, no times, no owners. It is not compressed, as its hash would then depend on the
 //! compressor's version.
 
+use crate::secrets::{Secret, Secrets, is_data_directory};
 use starling_machine::files::{is_executable, permissions, rename};
 use starling_machine::{Os, names};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -26,6 +27,17 @@ pub struct File {
 
 /// A bundle's files by their paths, with `/` between folders.
 pub type Files = BTreeMap<String, File>;
+
+/// What a folder or an archive gives a bundle. The paths of directories end with `/`.
+#[derive(Debug, Default)]
+pub struct Contents {
+    /// The bundle's files.
+    pub files: Files,
+    /// The hidden files and caches that were left out.
+    pub hidden: BTreeSet<String>,
+    /// The secrets that were left out.
+    pub secrets: BTreeMap<String, Secret>,
+}
 
 /// Why a file, folder or archive is not a bundle. Its author has to correct it.
 #[derive(Debug, thiserror::Error)]
@@ -63,21 +75,28 @@ pub enum BundleError {
         path: String,
         max: String,
     },
+    /// The bundle's own folder is a node's.
+    #[error("expected the agent's own directory, got a node's data directory; move the agent's files out of it")]
+    DataDirectory,
     /// Not a tar archive.
     #[error("expected a directory, a .tar or a .tar.gz: {0}")]
     NoArchive(io::Error),
 }
 
 /// Counts the bytes and files that are read, so that a bundle above the limits is refused early.
-#[derive(Default)]
-struct Reading {
-    files: Files,
+struct Reading<'a> {
+    secrets: &'a Secrets,
+    contents: Contents,
     len_bytes: u64,
 }
 
-impl Reading {
+impl<'a> Reading<'a> {
+    fn new(secrets: &'a Secrets) -> Self {
+        Self { secrets, contents: Contents::default(), len_bytes: 0 }
+    }
+
     fn add(&mut self, path: String, from: impl Read, executable: bool) -> Result<(), BundleError> {
-        if self.files.len() >= FILES_MAX {
+        if self.contents.files.len() + self.contents.secrets.len() >= FILES_MAX {
             return Err(BundleError::TooMuch { path, max: format!("{FILES_MAX} files") });
         }
         let mut bytes = Vec::new();
@@ -88,7 +107,10 @@ impl Reading {
             return Err(BundleError::TooMuch { path, max: format!("{} MiB", FILES_LEN_BYTES_MAX >> 20) });
         }
         self.len_bytes += bytes.len() as u64;
-        self.files.insert(path, File { bytes, executable });
+        match self.secrets.find(&bytes) {
+            Some(secret) => drop(self.contents.secrets.insert(path, secret)),
+            None => drop(self.contents.files.insert(path, File { bytes, executable })),
+        }
         Ok(())
     }
 
@@ -103,7 +125,13 @@ impl Reading {
             let Some(name) = name.to_str() else {
                 return Err(BundleError::Entry { path: path.display().to_string(), reason: "not a UTF-8 name".into() });
             };
-            if is_left_out(name) {
+            let as_listed = || format!("{inside}{name}{}", if path.is_dir() { "/" } else { "" });
+            if is_hidden(name) {
+                self.contents.hidden.insert(as_listed());
+                continue;
+            }
+            if is_data_folder(&path) {
+                self.contents.secrets.insert(as_listed(), Secret::DataDirectory);
                 continue;
             }
             // Links are followed: a link's target is a file of the bundle.
@@ -126,29 +154,42 @@ impl Reading {
     }
 }
 
-/// Whether a bundle leaves the file out: hidden files, among them repositories and virtual environments, and Python's
-/// caches.
-#[must_use]
-pub fn is_left_out(name: &str) -> bool {
+/// Whether the name is that of a hidden file, such as a repository or a virtual environment, or of Python's cache.
+fn is_hidden(name: &str) -> bool {
     name.starts_with('.') || name == "__pycache__"
 }
 
-/// Reads a bundle's folder. Hidden files and `__pycache__` are left out.
+fn is_data_folder(folder: &Path) -> bool {
+    let is_secret = |name: &str| fs::read(folder.join(name)).is_ok_and(|it| Secrets::default().find(&it).is_some());
+    is_data_directory(is_secret, |name| folder.join(name).exists())
+}
+
+/// Whether a bundle leaves out this entry of a folder, whatever is saved in it.
+#[must_use]
+pub fn is_left_out(entry: &Path) -> bool {
+    entry.file_name().and_then(|name| name.to_str()).is_some_and(is_hidden) || is_data_folder(entry)
+}
+
+/// Reads a bundle's folder. Hidden files, `__pycache__`, data directories and files with `secrets` are left out.
 ///
 /// # Errors
 /// [`BundleError`] for the first file that cannot be part of a bundle.
-pub fn read_folder(folder: &Path) -> Result<Files, BundleError> {
-    let mut reading = Reading::default();
+pub fn read_folder(folder: &Path, secrets: &Secrets) -> Result<Contents, BundleError> {
+    if is_data_folder(folder) {
+        return Err(BundleError::DataDirectory);
+    }
+    let mut reading = Reading::new(secrets);
     reading.add_folder(folder, "")?;
-    Ok(reading.files)
+    Ok(reading.contents)
 }
 
-/// Reads a tar archive, gzipped or not. If it holds a single folder, the files are read from that.
+/// Reads a tar archive, gzipped or not, and leaves out the same as [`read_folder`]. If it holds a single folder, the
+/// files are read from that.
 ///
 /// # Errors
 /// [`BundleError`] when it is no archive, or has an entry that a bundle cannot have.
-pub fn read_archive(bytes: &[u8]) -> Result<Files, BundleError> {
-    let mut reading = Reading::default();
+pub fn read_archive(bytes: &[u8], secrets: &Secrets) -> Result<Contents, BundleError> {
+    let mut reading = Reading::new(secrets);
     let tar: Box<dyn Read + '_> =
         if bytes.starts_with(&GZIP) { Box::new(flate2::read::GzDecoder::new(bytes)) } else { Box::new(bytes) };
     let mut archive = tar::Archive::new(tar);
@@ -166,13 +207,43 @@ pub fn read_archive(bytes: &[u8]) -> Result<Files, BundleError> {
             tar::EntryType::Regular | tar::EntryType::Continuous => {}
             _ => return refused("a bundle has files and directories only"),
         }
-        if names.is_empty() || names.iter().any(|name| is_left_out(name)) {
+        if let Some(at) = names.iter().position(|name| is_hidden(name)) {
+            let end = if at + 1 < names.len() { "/" } else { "" };
+            if reading.contents.hidden.len() < FILES_MAX {
+                reading.contents.hidden.insert(names[..=at].join("/") + end);
+            }
+            continue;
+        }
+        if names.is_empty() {
             continue;
         }
         let executable = entry.header().mode().is_ok_and(|mode| mode & 0o111 != 0);
         reading.add(names.join("/"), entry, executable)?;
     }
-    Ok(without_top_folder(reading.files))
+    let mut contents = without_data_directories(reading.contents)?;
+    contents.files = without_top_folder(contents.files);
+    Ok(contents)
+}
+
+/// An archive's entries come in any order, so its data directories are known only at its end.
+fn without_data_directories(mut contents: Contents) -> Result<Contents, BundleError> {
+    let folder_of = |path: &String| path[..path.rfind('/').map_or(0, |at| at + 1)].to_owned();
+    for folder in contents.secrets.keys().map(folder_of).collect::<BTreeSet<_>>() {
+        let Contents { files, secrets, .. } = &mut contents;
+        let has = |name: &str| {
+            let entry = format!("{folder}{name}");
+            files.keys().chain(secrets.keys()).any(|path| Path::new(path).starts_with(&entry))
+        };
+        if is_data_directory(|name| secrets.contains_key(&format!("{folder}{name}")), has) {
+            files.retain(|path, _| !path.starts_with(&folder));
+            if files.is_empty() {
+                return Err(BundleError::DataDirectory);
+            }
+            secrets.retain(|path, _| !path.starts_with(&folder));
+            secrets.insert(folder, Secret::DataDirectory);
+        }
+    }
+    Ok(contents)
 }
 
 fn without_top_folder(files: Files) -> Files {
@@ -227,7 +298,16 @@ pub fn unpack(files: &Files, to: &Path) -> Result<(), BundleError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::secrets::tests::{key, ticket};
     use std::os::unix::fs::PermissionsExt;
+
+    fn read_folder(folder: &Path) -> Result<Files, BundleError> {
+        super::read_folder(folder, &Secrets::default()).map(|contents| contents.files)
+    }
+
+    fn read_archive(bytes: &[u8]) -> Result<Files, BundleError> {
+        super::read_archive(bytes, &Secrets::default()).map(|contents| contents.files)
+    }
 
     fn folder(files: &[(&str, &str)]) -> tempfile::TempDir {
         let folder = tempfile::tempdir().unwrap();
@@ -254,6 +334,43 @@ mod tests {
         unpack(&files, &there).unwrap();
         assert_eq!(pack(&read_folder(&there).unwrap()).unwrap(), packed, "another folder, other times");
         assert_eq!(fs::read_dir(place.path()).unwrap().count(), 1, "nothing is left beside it");
+    }
+
+    #[test]
+    fn a_folder_and_its_archive_leave_out_the_same_secrets_and_name_them() {
+        let (key, ticket) = (key(), ticket());
+        let all = folder(&[
+            ("agent.py", "1"),
+            ("store/items.json", "2"),
+            ("node2/notes", "3"),
+            ("node/identity.key", &key),
+            ("node/store/CURRENT", "4"),
+            ("keys/identity.key", &key),
+            ("invitation", &ticket),
+            (".env", "5"),
+            (".git/config", "6"),
+        ]);
+        let archive_of = |folder: &Path| {
+            let mut archive = tar::Builder::new(Vec::new());
+            archive.append_dir_all(".", folder).unwrap();
+            archive.into_inner().unwrap()
+        };
+        let secrets = Secrets::default();
+        for read in [super::read_folder(all.path(), &secrets), super::read_archive(&archive_of(all.path()), &secrets)] {
+            let Contents { files, hidden, secrets } = read.unwrap();
+            assert_eq!(files.keys().collect::<Vec<_>>(), ["agent.py", "node2/notes", "store/items.json"]);
+            assert_eq!(hidden.iter().collect::<Vec<_>>(), [".env", ".git/"]);
+            let named = [
+                ("invitation", Secret::Ticket),
+                ("keys/identity.key", Secret::NodeKey),
+                ("node/", Secret::DataDirectory),
+            ];
+            assert_eq!(secrets, named.map(|(path, secret)| (path.to_owned(), secret)).into());
+        }
+        let node = all.path().join("node");
+        for read in [read_folder(&node), read_archive(&archive_of(&node))] {
+            assert!(matches!(read, Err(BundleError::DataDirectory)), "{read:?}");
+        }
     }
 
     #[test]

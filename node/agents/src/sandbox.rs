@@ -2,18 +2,20 @@
 //! files that it needs.
 //!
 //! Inside are the system's programs and libraries, the working directory and the folders of [`Sandbox::read`], all
-//! read-only, and the scratch folder as `/tmp`. The node's own folder is never visible.
+//! read-only, and the scratch folder as `/tmp`. The node's own folder and other secrets in them are covered.
 
 use crate::bubblewrap;
 use crate::config::{ConfigError, RunnerConfig};
-use crate::interpreter::programs_of;
+use crate::interpreter::{holds_packages, programs_of};
+use crate::secret_files::SecretFiles;
 use starling_machine::{Capability, Os};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::fs;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::Arc;
 
 /// Network access of a program in a sandbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -37,6 +39,8 @@ pub struct Sandbox {
     pub read: Vec<PathBuf>,
     /// Folders that the program must not see even inside a visible folder: the node's own.
     pub hidden: Vec<PathBuf>,
+    /// Finds the other files and folders that the program must not see.
+    pub secret_files: Arc<SecretFiles>,
     /// The model's API; [`Network::Model`] needs it.
     pub model: Option<ModelApi>,
 }
@@ -82,6 +86,8 @@ const ETC: [&str; 21] = [
     "terminfo",
     "gai.conf",
 ];
+/// The private keys among the certificates of [`ETC`], which a node that runs as root could read.
+const PRIVATE_KEYS: [&str; 2] = ["/etc/ssl/private", "/etc/pki/tls/private"];
 
 impl Sandbox {
     /// bubblewrap's command line up to the program, without the parts that differ between episodes.
@@ -131,16 +137,18 @@ impl Sandbox {
         for (name, file) in &config.secrets {
             line.words([OsStr::new("--ro-bind"), file.as_os_str(), Path::new(SECRETS).join(name).as_os_str()]);
         }
-        for folder in self.hidden.iter().filter_map(|folder| folder.canonicalize().ok()) {
-            for place in line.places(&folder) {
-                let place = place.as_os_str();
-                line.words([OsStr::new("--tmpfs"), place, OsStr::new("--remount-ro"), place]);
-            }
-        }
-        // Only the scratch folder is writable: files in memory outside of it would count against no limit.
-        line.words(["--remount-ro", "/", "--chdir"]);
-        line.words([working_dir]);
-        Ok(Arguments { before_scratch, after_scratch: line.words })
+        // A bundle has no secrets, and its files do not change.
+        let searched = own.iter().chain(&self.read).map(PathBuf::as_path).filter(|path| !holds_packages(path));
+        let searched = searched.filter(|path| !path.starts_with("/usr") || self.read.iter().any(|read| read == path));
+        let searched = searched.chain((!config.deployed).then_some(working_dir));
+        let searched = searched.filter_map(|path| path.canonicalize().ok()).filter(|path| path.is_dir()).collect();
+        Ok(Arguments {
+            before_scratch,
+            after_scratch: line,
+            searched,
+            working_dir: working_dir.to_owned(),
+            sandbox: self.clone(),
+        })
     }
 
     /// Runs `true` in the sandbox.
@@ -167,20 +175,64 @@ impl Sandbox {
 #[derive(Debug)]
 pub(crate) struct Arguments {
     before_scratch: Vec<OsString>,
-    after_scratch: Vec<OsString>,
+    after_scratch: CommandLine,
+    /// The visible folders in which there may be secrets.
+    searched: BTreeSet<PathBuf>,
+    working_dir: PathBuf,
+    sandbox: Sandbox,
 }
 
 impl Arguments {
     /// A command for a sandbox with `scratch` as its `/tmp`; the caller adds further words and the program.
     pub(crate) fn command(&self, scratch: &Path) -> Command {
         let mut command = Command::new("bwrap");
-        command.args(&self.before_scratch).arg("--bind").arg(scratch).arg(SCRATCH).args(&self.after_scratch);
+        command.args(&self.before_scratch).arg("--bind").arg(scratch).arg(SCRATCH).args(&self.after_scratch.words);
+        for (place, is_folder) in self.secrets() {
+            if is_folder {
+                command.arg("--tmpfs").arg(&place);
+                // A bundle lies in the node's own folder.
+                if self.lies_in(&place) {
+                    command.arg("--ro-bind").arg(&self.working_dir).arg(&self.working_dir);
+                }
+                command.arg("--remount-ro").arg(&place);
+            } else {
+                // The file reads as empty, so a program that loads `.env` or copies its folder still works.
+                command.args(["--dev-bind", "/dev/null"]).arg(&place);
+            }
+        }
+        // Only the scratch folder is writable: files in memory outside of it would count against no limit.
+        command.args(["--remount-ro", "/", "--chdir"]).arg(&self.working_dir);
         command
+    }
+
+    /// Whether the working directory is a part of `folder`.
+    fn lies_in(&self, folder: &Path) -> bool {
+        self.working_dir.starts_with(folder) && self.working_dir != folder
+    }
+
+    /// The places in the sandbox to cover now, outer ones first, and whether each is a folder.
+    fn secrets(&self) -> Vec<(PathBuf, bool)> {
+        let Sandbox { read, hidden, secret_files, .. } = &self.sandbox;
+        let found = self.searched.iter().flat_map(|folder| secret_files.within(folder));
+        // A file that the node's user names is meant for the program.
+        let found = found.filter(|path| path.is_dir() || !read.contains(path));
+        let all = found.chain(hidden.iter().cloned()).chain(PRIVATE_KEYS.map(PathBuf::from));
+        let places =
+            |secret: PathBuf| self.after_scratch.places(&secret).into_iter().map(move |at| (at, secret.is_dir()));
+        let all: BTreeMap<_, _> = all.filter_map(|path| path.canonicalize().ok()).flat_map(places).collect();
+        let is_covered = |place: &Path| {
+            let is_shown_again = |above: &Path| self.lies_in(above) && place.starts_with(&self.working_dir);
+            place.ancestors().skip(1).any(|above| all.contains_key(above) && !is_shown_again(above))
+        };
+        all.iter()
+            .filter(|(place, _)| !is_covered(place))
+            .map(|(place, is_folder)| (place.clone(), *is_folder))
+            .collect()
     }
 }
 
 /// bubblewrap's command line while it is built.
-#[derive(Default)]
+#[derive(Debug, Default)]
 struct CommandLine {
     words: Vec<OsString>,
     seen: Vec<PathBuf>,
@@ -218,13 +270,13 @@ impl CommandLine {
         }
     }
 
-    /// Paths at which the program sees `folder`, whose own path has no links: also through a visible folder that is
+    /// Paths at which the program sees `secret`, whose own path has no links: also through a visible folder that is
     /// named by a link.
-    fn places(&self, folder: &Path) -> Vec<PathBuf> {
+    fn places(&self, secret: &Path) -> Vec<PathBuf> {
         let is_covered = |(i, seen): (usize, &PathBuf)| self.seen[i + 1..].iter().any(|later| seen.starts_with(later));
         let open = self.seen.iter().enumerate().filter(|place| !is_covered(*place));
         let inside = |(_, seen): (usize, &PathBuf)| {
-            let rest = folder.strip_prefix(seen.canonicalize().ok()?).ok()?;
+            let rest = secret.strip_prefix(seen.canonicalize().ok()?).ok()?;
             Some(seen.components().chain(rest.components()).collect())
         };
         open.filter_map(inside).collect()

@@ -14,6 +14,7 @@ pub mod output;
 pub mod overview;
 pub mod points;
 pub mod progress;
+pub mod replacing;
 pub mod routes;
 pub mod step_notices;
 pub mod terminal;

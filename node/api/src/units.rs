@@ -1,6 +1,7 @@
 //! Sizes and times as people type them: `20GiB`, `36h`.
 
 use anyhow::{Context, bail};
+use bytesize::ByteSize;
 use chrono::{DateTime, Days, Local, NaiveDate, NaiveDateTime, NaiveTime, TimeZone};
 use serde_json::Value;
 use starling_protocol::Timestamp;
@@ -24,16 +25,9 @@ pub fn show_length(length: Duration) -> String {
 /// # Errors
 /// Says what was expected and what came.
 pub fn parse_bytes(text: &str) -> anyhow::Result<u64> {
-    let binary = ["KiB", "MiB", "GiB", "TiB"].into_iter().zip((1..).map(|power| 1024_f64.powi(power)));
-    let decimal = ["KB", "MB", "GB", "TB"].into_iter().zip((1..).map(|power| 1000_f64.powi(power)));
-    let with_unit = binary.chain(decimal).find_map(|(unit, factor)| Some((text.strip_suffix(unit)?, factor)));
-    let (number, factor) = with_unit.unwrap_or((text, 1.0));
-    match number.trim().parse::<f64>().map(|number| number * factor) {
-        // The number is small enough for an f64 to count exactly, so no digit is lost.
-        #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "checked to be in range")]
-        Ok(bytes) if (0.0..9e15).contains(&bytes) => Ok(bytes as u64),
-        _ => bail!("expected a size such as 512MiB, 20GiB or 1.5TiB, got {text:?}"),
-    }
+    // An overflow saturates, and sizes are added to each other.
+    let bytes = text.trim().parse::<ByteSize>().ok().map(|size| size.as_u64()).filter(|bytes| *bytes < 1 << 53);
+    bytes.with_context(|| format!("expected a size such as 512MiB, 20GiB or 1.5TiB, got {text:?}"))
 }
 
 /// A time such as `250ms`, `90s`, `15m`, `36h` or `7d`.
@@ -41,13 +35,9 @@ pub fn parse_bytes(text: &str) -> anyhow::Result<u64> {
 /// # Errors
 /// Says what was expected and what came.
 pub fn parse_time(text: &str) -> anyhow::Result<Duration> {
-    // The order counts: `ms` must come before `s`, as it ends with `s`.
-    let units = [("ms", 1), ("s", 1000), ("m", 60_000), ("h", 3_600_000), ("d", 86_400_000)];
-    let found = units.iter().find_map(|(unit, ms)| Some((text.strip_suffix(unit)?, *ms)));
-    match found.map(|(n, ms)| (n.trim().parse::<u32>(), ms)) {
-        Some((Ok(n), ms)) => Ok(Duration::from_millis(u64::from(n) * ms)),
-        _ => bail!("expected a time such as 250ms, 90s, 15m, 36h or 7d, got {text:?}"),
-    }
+    // `15M` would be months, and a time beyond a thousand years could overflow a clock.
+    let time = humantime::parse_duration(text).ok().filter(|time| !text.contains('M') && time.as_secs() < 1 << 35);
+    time.with_context(|| format!("expected a time such as 250ms, 90s, 15m, 36h or 7d, got {text:?}"))
 }
 
 /// A moment before `now`, in its time zone: `2h` (ago), `18:30`, `yesterday`, `2026-06-01`, `2026-06-01 18:30`, or as
@@ -171,11 +161,12 @@ mod tests {
 
     #[test]
     fn sizes_are_read_and_shown() {
-        assert_eq!(parse_bytes("20GiB").unwrap(), 20 << 30);
-        assert_eq!(parse_bytes("1.5 TiB").unwrap(), 3 << 39);
-        assert_eq!(parse_bytes("7").unwrap(), 7);
-        assert_eq!(parse_bytes("200GB").unwrap(), 200_000_000_000);
-        for bad in ["", "GiB", "-1MiB", "20Gb", "1e30", "nan", "inf"] {
+        let binary = [("3KiB", 3 << 10), ("512MiB", 512 << 20), ("20GiB", 20 << 30), ("1.5 TiB", 3 << 39), ("7", 7)];
+        let decimal = [("3KB", 3000), ("0.5MB", 500_000), ("200GB", 200_000_000_000), ("1TB", 1_000_000_000_000)];
+        for (text, bytes) in binary.into_iter().chain(decimal) {
+            assert_eq!(parse_bytes(text).unwrap(), bytes, "{text}");
+        }
+        for bad in ["", "GiB", "-1MiB", "20XB", "99999999TiB", "1e30", "nan", "inf"] {
             let err = parse_bytes(bad).unwrap_err().to_string();
             assert!(err.starts_with("expected a size") && err.contains(bad), "{err}");
         }
@@ -228,10 +219,11 @@ mod tests {
 
     #[test]
     fn times_are_read() {
-        assert_eq!(parse_time("36h").unwrap(), Duration::from_secs(129_600));
         assert_eq!(parse_time("250ms").unwrap(), Duration::from_millis(250));
-        assert_eq!(parse_time("2s").unwrap(), Duration::from_secs(2));
-        for bad in ["", "h", "1.5h", "-1s", "7", "99999999999d"] {
+        for (text, s) in [("0s", 0), ("90 s", 90), ("15m", 900), ("36h", 129_600), ("7d", 604_800), ("1.5h", 5400)] {
+            assert_eq!(parse_time(text).unwrap(), Duration::from_secs(s), "{text}");
+        }
+        for bad in ["", "h", "15M", "-1s", "7", "99999999999d"] {
             assert!(parse_time(bad).unwrap_err().to_string().starts_with("expected a time"), "{bad}");
         }
     }

@@ -45,6 +45,8 @@ pub struct Node {
     /// Models of `--model` that are still on their way to the mesh.
     pub arrivals: Arrivals,
     pub(crate) data: DataDir,
+    /// The keys and tokens of the node's options.
+    pub(crate) secrets: Arc<starling_agents::Secrets>,
     pub(crate) job_progress: Arc<ProgressCache>,
     /// The progress of each set that is being tokenized.
     pub tokenizing: Arc<Mutex<BTreeMap<Hash, Loading>>>,
@@ -60,7 +62,7 @@ pub struct Node {
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier, job_progress, data, engine
+    progress, notifier, job_progress, data, secrets, engine
 );
 
 impl std::fmt::Debug for Node {

@@ -79,6 +79,13 @@ async fn download(name: &str) -> anyhow::Result<Vec<u8>> {
     let client = client.user_agent(concat!("starling/", env!("CARGO_PKG_VERSION"))).build();
     let client = client.context("expected CA certificates, found none: install the package ca-certificates")?;
 
+    let url = format!("{}/repos/ggml-org/llama.cpp/releases/tags/b{BUILD}", host("https://api.github.com"));
+    let expected = published_digest(&client, &url, name).await.with_context(|| {
+        format!(
+            "expected the hash of {name}, got none, and nothing is installed without it; GitHub answers an address only 60 \
+             times an hour, so try again later, or use `--from conda-forge`"
+        )
+    })?;
     let url = format!("{}/ggml-org/llama.cpp/releases/download/b{BUILD}/{name}", host("https://github.com"));
     tracing::info!("downloading {name}");
     let mut attempt = 1;
@@ -91,12 +98,7 @@ async fn download(name: &str) -> anyhow::Result<Vec<u8>> {
         attempt += 1;
     };
     let got = format!("sha256:{}", hex::encode(Sha256::digest(&archive)));
-    let url = format!("{}/repos/ggml-org/llama.cpp/releases/tags/b{BUILD}", host("https://api.github.com"));
-    match published_digest(&client, &url, name).await {
-        Ok(expected) => ensure!(expected == got, "{name}: expected the hash {expected}, got {got}"),
-        // GitHub allows an address only 60 such requests an hour.
-        Err(error) => tracing::warn!("{name} is not verified, because its hash is not available: {error:#}"),
-    }
+    ensure!(expected == got, "{name}: expected the hash {expected}, got {got}");
     Ok(archive)
 }
 

@@ -1,12 +1,12 @@
 //! `starling agent`.
 
 use anyhow::{Context, anyhow};
-use starling_agents::Program;
-use starling_agents::archive::{pack, read_archive, read_folder};
+use starling_agents::archive::{Contents, pack, read_archive, read_folder};
+use starling_agents::{Program, Secrets};
 use starling_api::client::AdminClient;
 use starling_api::routes;
 use starling_api::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
-use starling_api::units::show_bytes;
+use starling_api::units::{harmless, show_bytes};
 use starling_api::{BadInput, print};
 use starling_machine::files::canonicalize;
 use starling_machine::{Os, names};
@@ -48,12 +48,18 @@ impl Target {
 
 /// Name and archive of a bundle.
 fn read(path: &Path) -> anyhow::Result<(String, Vec<u8>)> {
-    let files = if path.is_dir() {
-        read_folder(path)?
+    let Contents { files, hidden, secrets } = if path.is_dir() {
+        read_folder(path, &Secrets::default())?
     } else {
         let bytes = std::fs::read(path).with_context(|| path.display().to_string())?;
-        read_archive(&bytes).with_context(|| path.display().to_string())?
+        read_archive(&bytes, &Secrets::default()).with_context(|| path.display().to_string())?
     };
+    for (path, secret) in secrets {
+        eprintln!("left out {}: {secret}", harmless(&path));
+    }
+    if !hidden.is_empty() {
+        eprintln!("left out hidden files and caches: {}", harmless(&Vec::from_iter(hidden).join(", ")));
+    }
     // The path `.` has no file name, but the folder that it stands for has one.
     let called = if path.file_name().is_none() { canonicalize(path)? } else { path.to_owned() };
     if let Err(error) = names::check_paths(Os::Windows, files.keys().map(String::as_str)) {

@@ -118,7 +118,7 @@ fn note(path: &Path, seen: &mut String) {
     let Ok(about) = fs::metadata(path) else { return };
     if about.is_dir() {
         let entries = fs::read_dir(path).into_iter().flatten().flatten();
-        let mut inside: Vec<_> = entries.filter(|e| e.file_name().to_str().is_none_or(|n| !is_left_out(n))).collect();
+        let mut inside: Vec<_> = entries.filter(|e| !is_left_out(&e.path())).collect();
         inside.sort_by_key(fs::DirEntry::file_name);
         inside.iter().for_each(|e| note(&e.path(), seen));
     } else {

@@ -6,7 +6,7 @@ use crate::cli::SimArgs;
 use anyhow::{Context, anyhow};
 use parking_lot::Mutex;
 use serde::Serialize;
-use starling_api::{BadInput, print};
+use starling_api::{BadInput, print, replacing};
 use starling_protocol::{Hash, text_file};
 use starling_simulations::scenario::{self, library};
 use starling_simulations::{Load, Outcome, Scenario, Violation, replays, report, run, run_all};
@@ -178,12 +178,15 @@ pub fn sim(args: &SimArgs, json: bool) -> anyhow::Result<ExitCode> {
     let started = Instant::now();
     let outcomes = match (&args.report, plan.as_slice()) {
         (Some(dir), [(scenario, seed)]) => {
+            let page = dir.join("index.html");
+            replacing::check("--report", &page, "<title>starling sim</title>")?;
+            replacing::check_beside("--report", &dir.join("trace.json"), &page)?;
             let outcome = run(scenario, *seed, true);
             let again = reproduce(message.as_deref().unwrap_or(&scenario.name), *seed, &dir.to_string_lossy());
             report::write(dir, scenario, &outcome, &again)
                 .with_context(|| format!("cannot write {}", dir.display()))?;
             if !json {
-                eprintln!("report: {}", dir.join("index.html").display());
+                eprintln!("report: {}", page.display());
             }
             vec![outcome]
         }

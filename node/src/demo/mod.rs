@@ -13,7 +13,7 @@ use anyhow::Context;
 use deadline::{Deadline, Pace};
 use report::Summary;
 use scale::Scale;
-use starling_api::print;
+use starling_api::{print, replacing};
 use starling_bench::local_mesh;
 use starling_bench::local_mesh::{LocalMesh, NodeKind, Plan};
 use starling_engine::DeviceChoice;
@@ -22,6 +22,8 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use watch::Watch;
 
+/// A file that marks the folder of the demo's nodes, which the next demo empties.
+const NODES_SIGN: &str = ".demo";
 /// Optimizer steps when none are asked for.
 const STEPS: u64 = 70;
 /// The time within which a run on two idle cores should end.
@@ -46,13 +48,15 @@ pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
         device.parse::<DeviceChoice>().context("--device").map_err(starling_api::BadInput::wrap)?;
         arguments.extend(["--device".to_owned(), device.clone()]);
     }
-    std::fs::create_dir_all(&args.report).with_context(|| format!("cannot make {}", args.report.display()))?;
+    check_place(&args.report)?;
     let say = |text: String| {
         if !json {
             let _ = print(false, &(), || format!("{:6.1} s  {text}", started.elapsed().as_secs_f64()));
         }
     };
     let mut demo = LocalMesh::new(&args.report, Plan { servers: 3, clients: 2, slots: 32, arguments })?;
+    std::fs::write(demo.logs().join(NODES_SIGN), "")
+        .with_context(|| format!("cannot write {}", args.report.display()))?;
     say("starting three servers and two clients".into());
     demo.start_all().await?;
     let mut submission = local_mesh::submission(JOB_TOML, args.steps.unwrap_or(STEPS), args.seed).await?;
@@ -127,4 +131,13 @@ pub async fn demo(args: &DemoArgs, json: bool) -> anyhow::Result<ExitCode> {
         }
         Ok(ExitCode::FAILURE)
     }
+}
+
+/// Checks that the demo would replace only what an earlier one left in `dir`.
+fn check_place(dir: &std::path::Path) -> anyhow::Result<()> {
+    crate::report::check_place("--report", dir)?;
+    let nodes = dir.join("nodes");
+    // Earlier releases left no mark but their summary.
+    let has_summary = std::fs::read_to_string(dir.join("summary.json")).is_ok_and(|it| it.contains("\"leader_kills\""));
+    if has_summary { Ok(()) } else { replacing::check_beside("--report", &nodes, &nodes.join(NODES_SIGN)) }
 }

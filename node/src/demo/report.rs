@@ -173,7 +173,7 @@ pub(super) fn write(dir: &Path, s: &Summary, history: &JobHistory, killed_in: Op
         formulas: &[],
         facts,
     };
-    report::write(dir, &page, s)
+    report::write("--report", dir, &page, s)
 }
 
 /// `never`, `once`, `3 times`.

@@ -101,6 +101,30 @@ async fn a_sandbox_shows_the_program_and_hides_the_node() {
 }
 
 #[tokio::test]
+async fn tickets_and_env_files_beside_the_program_are_empty_unless_they_are_named() {
+    let Some(sandboxed) = sandboxed(|_| {}) else { return };
+    let body = "echo \"<$(cat ticket.txt .env other/store/tasks .env.agent notes 2>/dev/null)>\" >&2; exit 1";
+    let cause = costs_its_own_episode(body, |config| {
+        sandboxed(config);
+        let folder = config.working_dir.canonicalize().unwrap();
+        std::fs::create_dir_all(folder.join("other/store")).unwrap();
+        for (name, text) in [
+            ("ticket.txt", format!("starling1a{}", "ieh3".repeat(60))),
+            ("other/identity.key", format!("starling-identity-1 {}", "0f".repeat(32))),
+            ("other/store/tasks", "answers".into()),
+            (".env", "KEY=1".into()),
+            (".env.agent", "named, ".into()),
+            ("notes", "harmless".into()),
+        ] {
+            std::fs::write(folder.join(name), text).unwrap();
+        }
+        config.sandbox.as_mut().unwrap().read = vec![folder.join(".env.agent")];
+    })
+    .await;
+    assert!(cause.contains("<named, harmless>"), "{cause}");
+}
+
+#[tokio::test]
 async fn a_child_that_leaves_its_session_dies_with_the_sandbox() {
     let Some(sandboxed) = sandboxed(|_| {}) else { return };
     // The unusual number of seconds identifies the process from outside, where it has another id.

@@ -128,7 +128,7 @@ fn settings(mode: AgentMode, slots: usize, sandboxed: bool) -> RunnerConfig {
     config.limits = Limits { processes: Some(256), open_files: Some(1024), ..Limits::default() };
     if sandboxed {
         config.working_dir = std::env::temp_dir();
-        config.sandbox = Some(Sandbox { network: Network::Off, read: Vec::new(), hidden: Vec::new(), model: None });
+        config.sandbox = Some(Sandbox { network: Network::Off, ..Sandbox::default() });
     }
     config
 }

@@ -7,12 +7,12 @@
 mod data;
 mod score;
 
-use anyhow::{Context, bail};
+use anyhow::Context;
 use data::Exercises;
 use rand::SeedableRng;
 use rand_chacha::ChaCha8Rng;
 use serde_json::json;
-use starling_api::print;
+use starling_api::{print, replacing};
 use starling_checkpoint::{Architecture, LlamaConfig};
 use starling_compute::{Sample, TrainerConfig};
 use starling_engine::{Checkpoint, Device, SaveDtype, Trainer, Weights};
@@ -90,9 +90,7 @@ pub fn pretrain(args: &PretrainArgs, json: bool) -> anyhow::Result<()> {
     if steps == 0 || steps > 1_000_000 {
         return Err(starling_api::BadInput::wrap(anyhow::anyhow!("--steps: expected 1 to 1000000, got {steps}")));
     }
-    if args.out.join("model.safetensors").exists() && !args.out.join("tokenizer.json").exists() {
-        bail!("{}: holds a model that is not of this kind", args.out.display());
-    }
+    check_place(&args.out)?;
     let exercises = Exercises::load(&args.tasks).map_err(starling_api::BadInput::wrap)?;
     let device = Device::Cpu;
     let cfg = config();
@@ -150,6 +148,16 @@ fn files() -> BTreeMap<String, Vec<u8>> {
     .into_iter()
     .map(|(n, t)| (n.to_owned(), t.into_bytes()))
     .collect()
+}
+
+/// Checks that `out` has no file of a model, or else exactly the files of an earlier run. An export has more.
+fn check_place(out: &std::path::Path) -> anyhow::Result<()> {
+    let own = files();
+    let names: Vec<_> = own.keys().map(String::as_str).chain(["config.json", "model.safetensors"]).collect();
+    let Some(taken) = names.iter().map(|name| out.join(name)).find(|file| file.exists()) else { return Ok(()) };
+    let has_others = std::fs::read_dir(out)?.flatten().any(|it| !names.iter().any(|name| it.file_name() == *name));
+    let has_own_tokenizer = std::fs::read(out.join("tokenizer.json")).ok().as_ref() == own.get("tokenizer.json");
+    if has_own_tokenizer && !has_others { Ok(()) } else { Err(replacing::refusal("--out", &taken)) }
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use crate::proposal;
 use axum::body::Bytes;
 use futures::future::join_all;
 use starling_agents::Program;
-use starling_agents::archive::{pack, read_archive};
+use starling_agents::archive::{Contents, pack, read_archive};
 use starling_api::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use starling_core::NodeCore;
 use starling_core::models::LeaderError;
@@ -36,8 +36,17 @@ pub(crate) async fn list(node: Node, query: AgentsQuery) -> Result<AgentsReport,
 
 /// `POST /bundles`: stores an archive on this node, to be named in a [`Change::Deploy`].
 pub(crate) async fn store(node: Node, body: Bytes) -> Result<Manifest, AdminError> {
+    let of_node = node.secrets.clone();
     let check = move || {
-        let files = read_archive(&body).map_err(AdminError::bad)?;
+        let Contents { files, secrets, .. } = read_archive(&body, &of_node).map_err(AdminError::bad)?;
+        // The command has left out what it can recognize, but only the node knows the secrets of its own options.
+        if !secrets.is_empty() {
+            let files: Vec<_> = secrets.iter().map(|(path, secret)| format!("{path} ({secret})")).collect();
+            return Err(AdminError::bad(format!(
+                "every client gets the bundle, so move these out of it: {}",
+                files.join(", ")
+            )));
+        }
         Program::read(&files, Path::new("")).map_err(AdminError::bad)?;
         pack(&files).map_err(AdminError::bad)
     };

@@ -13,7 +13,7 @@ use crate::serving::judge::JudgeSettings;
 use crate::serving::services::Services;
 use anyhow::{Context, anyhow, bail};
 use libp2p::Multiaddr;
-use starling_agents::RunnerConfig;
+use starling_agents::{RunnerConfig, Secrets};
 use starling_api::types::jobs::Quantization;
 use starling_api::units::{parse_bytes, parse_rate, parse_time};
 use starling_compute::WeightFormat;
@@ -28,6 +28,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 mod agents;
+mod secrets;
 
 /// A store with 64 MiB of log and blob files of 64 MiB needs some room to collect garbage in.
 const STORE_QUOTA_BYTES_MIN: u64 = 256 << 20;
@@ -55,6 +56,8 @@ pub struct RunSettings {
     pub port_mapping: bool,
     /// The HTTP port for agents and the command line.
     pub http: HttpSettings,
+    /// The keys and tokens of these settings, which no bundle may contain.
+    pub secrets: Secrets,
     /// The judges of episodes.
     pub judges: JudgeSettings,
     /// The agent runner's settings; only with the client role and a program.
@@ -152,7 +155,8 @@ impl RunSettings {
         if args.base_from_hub && !roles.contains(&Role::Server) {
             bail!("--base-from-hub: only with the server role, add --role server");
         }
-        let agent = agents::runner(&args.agents, data, http.listen).map_err(|e| Refused::Agents.mark(e))?;
+        let secrets = secrets::of_options(args, &http);
+        let agent = agents::runner(&args.agents, data, http.listen, &secrets).map_err(|e| Refused::Agents.mark(e))?;
         let engine = args.engine.engine.parse().context("--engine")?;
         let is_without_vllm = matches!(engine, EngineChoice::Builtin | EngineChoice::LlamaCpp);
         if is_without_vllm && args.engine.engine_python.is_some() {
@@ -178,6 +182,7 @@ impl RunSettings {
             relay: args.relay.as_deref().map(relaying).transpose().context("--relay")?.unwrap_or_default(),
             port_mapping,
             http,
+            secrets,
             judges: JudgeSettings::new(&args.judge, data)?,
             agent,
             services: Services::new(&args.agents.service, &args.agents.service_key)

@@ -243,6 +243,7 @@ async fn start(
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {
         data: data.clone(),
+        secrets: Arc::new(settings.secrets.clone()),
         engine: Arc::new(summary),
         job_progress: Arc::default(),
         tokenizing: Arc::default(),

@@ -19,7 +19,7 @@ pub struct NotifyArgs {
     /// A webhook of Slack or Discord, a topic of ntfy, or any other URL that gets a POST when a job stalls, recovers,
     /// raises an alarm or ends, and when steps are set aside. The variable keeps it out of the list of processes.
     #[arg(long, value_name = "URL", env = URL_VARIABLE, hide_env_values = true)]
-    notify_url: Option<String>,
+    pub(crate) notify_url: Option<String>,
     /// The body that --notify-url gets. Default: slack or discord for their webhooks, and otherwise text, as ntfy takes it.
     #[arg(long, value_enum, value_name = "FORMAT", requires = "notify_url")]
     notify_format: Option<Format>,

@@ -1,8 +1,8 @@
 //! Deployed agents on a client's disk: fetched from the mesh and unpacked when an episode first needs them.
 
 use parking_lot::Mutex;
-use starling_agents::Program;
 use starling_agents::archive::{BundleError, read_archive, unpack};
+use starling_agents::{Program, Secrets};
 use starling_core::NodeCore;
 use starling_core::runtime::blocking;
 use starling_machine::files::canonicalize;
@@ -37,14 +37,19 @@ impl std::fmt::Debug for Bundles {
 }
 
 impl Bundles {
-    /// Bundles in `folder`, which is emptied: the node's store has the archives, too.
+    /// Bundles in `folder`, where those of earlier runs are removed: the node's store has their archives.
     ///
     /// # Errors
     /// When the folder cannot be made.
     pub fn new(core: Arc<NodeCore>, folder: PathBuf) -> io::Result<Self> {
-        match fs::remove_dir_all(&folder) {
-            Err(e) if e.kind() != io::ErrorKind::NotFound => return Err(e),
-            _ => fs::create_dir_all(&folder)?,
+        fs::create_dir_all(&folder)?;
+        for entry in fs::read_dir(&folder)? {
+            // With `--data .`, a user's own files may be in a folder of this name.
+            let entry = entry?;
+            let is_ours = |name: &str| name.starts_with(".part-") || name.parse::<BundleId>().is_ok();
+            if entry.file_name().to_str().is_some_and(is_ours) {
+                fs::remove_dir_all(entry.path())?;
+            }
         }
         Ok(Self {
             core,
@@ -107,7 +112,7 @@ impl Bundles {
 }
 
 fn open(bytes: &[u8], folder: &Path) -> Result<Program, BundleError> {
-    let files = read_archive(bytes)?;
+    let files = read_archive(bytes, &Secrets::default())?.files;
     // The same check as at `deploy`: the signer may have made the bundle with another program.
     let program = Program::read(&files, folder)?;
     unpack(&files, folder)?;

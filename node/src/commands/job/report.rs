@@ -118,7 +118,7 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         formulas: settings.map_or(&[], |settings| &settings.formulas),
         facts: facts(&summary),
     };
-    report::write(&dir, &page, &summary)?;
+    report::write("--out", &dir, &page, &summary)?;
     print(json, &summary, || format!("{} has the curves of job {}", dir.join("index.html").display(), plain(name)))
 }
 

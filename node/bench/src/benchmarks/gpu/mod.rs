@@ -140,6 +140,9 @@ fn share_caches(user: &DataDir, benchmark: &DataDir) -> std::io::Result<()> {
 /// # Errors
 /// When there is no GPU or no model, or after the report if a stage has failed.
 pub(super) async fn run(args: &BenchArgs, data: &DataDir, json: bool) -> anyhow::Result<()> {
+    for file in [&args.report, &args.report.with_extension("partial")] {
+        starling_api::replacing::check("--report", file, "\"bench\": \"gpu\"")?;
+    }
     let (card, python) = tokio::task::block_in_place(|| Card::find(args, data)).map_err(BadInput::wrap)?;
     let mut args = args.clone();
     if args.size.engine != EngineChoice::LlamaCpp {

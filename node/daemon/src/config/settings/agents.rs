@@ -3,12 +3,15 @@
 use crate::config::args::{AgentArgs, AgentModeArg, AgentNetworkArg};
 use crate::config::refusal::Refused;
 use anyhow::{Context, anyhow, bail};
-use starling_agents::{AgentMode, Limits, ModelApi, Network, RunnerConfig, Sandbox, command_words};
+use starling_agents::{
+    AgentMode, Limits, ModelApi, Network, RunnerConfig, Sandbox, SecretFiles, Secrets, command_words,
+};
 use starling_api::units::{parse_bytes, parse_time};
 use starling_machine::Capability;
 use starling_machine::files::canonicalize;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 /// Most episodes at once if the node finds their number itself.
@@ -17,11 +20,16 @@ const SLOTS_MAX: usize = 256;
 const DEPLOYED: &str = "deployed";
 
 /// The runner's settings; `None` without a program. `data` is the node's folder, `http` where its HTTP service is to
-/// listen.
+/// listen. A sandbox hides the files that have `secrets`.
 ///
 /// # Errors
 /// Names the option, what was expected and what came; also when this machine cannot give the sandbox.
-pub(super) fn runner(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow::Result<Option<RunnerConfig>> {
+pub(super) fn runner(
+    args: &AgentArgs,
+    data: &Path,
+    http: SocketAddr,
+    secrets: &Secrets,
+) -> anyhow::Result<Option<RunnerConfig>> {
     let wrong_slots = || anyhow!("--slots: expected 1 to 1024, or auto, got {:?}", args.slots);
     let slots = match args.slots.as_str() {
         "auto" => None,
@@ -72,7 +80,7 @@ pub(super) fn runner(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow:
         config.working_dir.clone_from(&config.scratch_dir);
     }
     if args.agent_sandbox || (deployed && !args.agent_unsandboxed) {
-        config.sandbox = Some(sandbox(args, data, http)?);
+        config.sandbox = Some(sandbox(args, data, http, secrets)?);
     }
     config.validate().context("--agent")?;
     config
@@ -108,7 +116,7 @@ fn limits(args: &AgentArgs) -> anyhow::Result<Limits> {
     })
 }
 
-fn sandbox(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow::Result<Sandbox> {
+fn sandbox(args: &AgentArgs, data: &Path, http: SocketAddr, secrets: &Secrets) -> anyhow::Result<Sandbox> {
     let read = args.agent_read.iter();
     let read = read.map(|path| canonicalize(path).with_context(|| format!("--agent-read {}", path.display())));
     Ok(Sandbox {
@@ -119,6 +127,7 @@ fn sandbox(args: &AgentArgs, data: &Path, http: SocketAddr) -> anyhow::Result<Sa
         },
         read: read.collect::<anyhow::Result<Vec<PathBuf>>>()?,
         hidden: vec![data.to_owned()],
+        secret_files: Arc::new(SecretFiles::new(secrets.clone())),
         // The running node decides which service answers.
         model: Some(ModelApi { named: http, answers: http }),
     })
@@ -132,7 +141,7 @@ mod tests {
     fn settings(more: &[&str]) -> anyhow::Result<RunnerConfig> {
         let args = RunArgs::parse(&[&["--role", "client", "--agent", "true"], more].concat())?;
         let data = tempfile::tempdir()?;
-        Ok(runner(&args.agents, data.path(), ([127, 0, 0, 1], 10086).into())?.unwrap())
+        Ok(runner(&args.agents, data.path(), ([127, 0, 0, 1], 10086).into(), &Secrets::default())?.unwrap())
     }
 
     #[test]

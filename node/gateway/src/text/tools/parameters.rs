@@ -104,6 +104,10 @@ impl Parameters {
         self.named.get(name).copied().unwrap_or(self.others)
     }
 
+    pub(super) fn names(&self) -> impl Iterator<Item = &str> {
+        self.named.keys().map(String::as_str)
+    }
+
     pub(super) fn is_strict(&self) -> bool {
         self.strict
     }

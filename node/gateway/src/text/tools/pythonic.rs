@@ -5,9 +5,12 @@
 
 use super::format::spaced;
 use super::literal::{self, after_space, closing_quotes};
+use super::parameters::Parameters;
 use super::{Gap, Piece, ToolCallParser, content_after, whole_call};
+use crate::text::Function;
 use crate::text::stop::partial_suffix;
 use serde_json::Value;
+use std::collections::HashMap;
 
 /// The text around and between the calls of one family of models.
 #[derive(Debug)]
@@ -43,6 +46,7 @@ impl CallList {
 #[derive(Debug)]
 pub(super) struct PythonicFormat {
     list: &'static CallList,
+    functions: HashMap<String, Parameters>,
     /// The text from an opening tag on, or what may become one.
     held: String,
     /// The length of `held` that has no closing tag which ends valid calls.
@@ -52,8 +56,9 @@ pub(super) struct PythonicFormat {
 }
 
 impl PythonicFormat {
-    pub(super) fn new(list: &'static CallList) -> Self {
-        Self { list, held: String::new(), searched: 0, tries: 0, gap: None }
+    pub(super) fn new(list: &'static CallList, functions: &[Function<'_>]) -> Self {
+        let functions = functions.iter().map(|f| (f.name.to_owned(), Parameters::of(f))).collect();
+        Self { list, functions, held: String::new(), searched: 0, tries: 0, gap: None }
     }
 }
 
@@ -74,7 +79,7 @@ impl ToolCallParser for PythonicFormat {
             self.searched = end + close.len();
             self.tries += 1;
             // If these are no calls, the closing tag may be a part of a string.
-            if let Some(calls) = parse_calls(&self.held[open.len()..end]) {
+            if let Some(calls) = parse_calls(&self.held[open.len()..end], &self.functions) {
                 out.extend(calls.into_iter().flat_map(|(name, arguments)| whole_call(name, arguments)));
                 self.held.drain(..std::mem::take(&mut self.searched));
                 (self.tries, self.gap) = (0, Some(Gap::default()));
@@ -95,7 +100,7 @@ impl ToolCallParser for PythonicFormat {
 }
 
 /// The name and the JSON arguments of each call in a list, or on lines of their own. `None` unless all are valid.
-fn parse_calls(text: &str) -> Option<Vec<(String, String)>> {
+fn parse_calls(text: &str, functions: &HashMap<String, Parameters>) -> Option<Vec<(String, String)>> {
     let text = Some(text.trim()).filter(|text| text.len() <= literal::LEN_BYTES_MAX)?;
     let mut rest = text.strip_prefix('[').and_then(|list| list.strip_suffix(']')).unwrap_or(text);
     let mut calls = Vec::new();
@@ -106,7 +111,7 @@ fn parse_calls(text: &str) -> Option<Vec<(String, String)>> {
         while !rest.starts_with(')') {
             let (key, value) = name_before('=', rest)?;
             let whole = literal::first(value).filter(|(_, after)| after.starts_with([',', ')']));
-            let (json, after) = whole.or_else(|| with_inner_quotes(value))?;
+            let (json, after) = whole.or_else(|| with_inner_quotes(value, functions.get(name)))?;
             members.push(format!("{}: {json}", Value::from(key)));
             rest = after_comma(after);
         }
@@ -130,7 +135,7 @@ fn name_before(sign: char, text: &str) -> Option<(&str, &str)> {
 }
 
 /// The string with which `text` begins as JSON, although it has quotes without a backslash, and the text after it.
-fn with_inner_quotes(text: &str) -> Option<(String, &str)> {
+fn with_inner_quotes<'a>(text: &'a str, parameters: Option<&Parameters>) -> Option<(String, &'a str)> {
     let (quote, text) = text.split_at_checked(1).filter(|(quote, _)| ["'", "\""].contains(quote))?;
     let after = &text[closing_quotes(text, quote).next()? + 1..];
     let next = after.trim_start();
@@ -145,6 +150,11 @@ fn with_inner_quotes(text: &str) -> Option<(String, &str)> {
         return None;
     }
     let end = closing_quotes(text, quote).find(|at| follows_argument(&text[at + 1..]))?;
+    // In `a='x, b='y'`, a closing quote is missing, and `b` would become a part of `a`.
+    let is_declared = |(name, _): (&str, &str)| parameters.is_some_and(|it| it.names().any(|known| known == name));
+    if text[..end].split(',').skip(1).filter_map(|part| name_before('=', part)).any(is_declared) {
+        return None;
+    }
     Some((Value::from(literal::unescaped(&text[..end])?).to_string(), &text[end + 1..]))
 }
 
