@@ -220,10 +220,24 @@ class Teachers(Case):
         self.assertNotIn("train/teacher_kl", step.metrics)
         self.assert_told("(?s)has a context of 4 tokens and .* one of 512.*step 1: the teacher did not score 100 % of the sequences")
 
-    def test_a_teacher_that_ends_with_another_token_is_warned_of(self):
-        teacher = self.publish(**{"chat_template.jinja": EMBEDDED["chat_template.jinja"].replace(b"<|end|>", b"<|pad|>")})
-        self.train(tasks=ROWS, teacher=teacher).stop()
-        self.assert_told(r'ends its completions with "<\|end\|>" and .* with "<\|pad\|>"')
+    def test_a_teacher_that_ends_with_another_token_agrees_where_its_student_stops(self):
+        # The teacher is the student, but its output layer has `<|pad|>` and `<|end|>`, tokens 256 and 257, exchanged.
+        file = EMBEDDED["model.safetensors"]
+        start = 8 + int.from_bytes(file[:8], "little")
+        tensors, data = json.loads(file[8:start]), file[start:]
+        embeddings = tensors["model.embed_tokens.weight"]
+        width = 4 * embeddings["shape"][1]
+        rows = [data[at : at + width] for at in range(*embeddings["data_offsets"], width)]
+        rows[256], rows[257] = rows[257], rows[256]
+        tensors["lm_head.weight"] = {**embeddings, "data_offsets": [len(data), len(data) + width * len(rows)]}
+        header = json.dumps(tensors).encode().ljust(2 * start)
+        files = {name: EMBEDDED[name].replace(b"<|end|>", b"<|pad|>") for name in ("chat_template.jinja", "tokenizer_config.json")}
+        files["model.safetensors"] = len(header).to_bytes(8, "little") + header + data + b"".join(rows)
+        job = self.train(tasks=ROWS, heldout=ROWS, teacher=self.publish(**files), evaluate={"at_start": True, "samples": 4})
+        (step,) = job
+        self.assertLess(step.metrics["completions/truncated_fraction"], 1)
+        self.assertAlmostEqual(step.metrics["train/teacher_kl"], 0, delta=0.01)
+        self.assertAlmostEqual(job.evaluations[0].metrics["heldout_teacher_kl/tasks"], 0, delta=0.01)
 
 
 class Pins(Case):

@@ -3,6 +3,7 @@
 import json
 import os
 import shutil
+import subprocess
 import time
 import unittest
 from unittest import mock
@@ -58,6 +59,17 @@ class Downloads(Case):
             self.assertEqual(list(ROOT.glob(f"hf/hub/*{self.name}/snapshots/*/{file}")), [])
         self.submit(model)
 
+    def test_a_cached_file_with_other_bytes_is_downloaded_again(self):
+        model = self.publish()
+        self.submit(model)
+        (cached,) = ROOT.glob(f"hf/hub/*{self.name}/snapshots/*/model.safetensors")
+        cached.write_bytes(cached.read_bytes()[:-400] + bytes(400))
+        HUB.downloads.clear()
+        self.submit({"name": "repaired", "path": model})
+        self.assertEqual(HUB.downloads, [f"{model}/model.safetensors"])
+        command("checkpoint", "export", "repaired", "--out", self.out)
+        self.assertEqual(weights(self.out), EMBEDDED["model.safetensors"])
+
     def test_the_cache_serves_while_the_hub_does_not(self):
         model = self.publish()
         HUB.repositories["datasets", model] = Repository({"train.jsonl": lines(ROWS)})
@@ -85,6 +97,23 @@ class Rows(Case):
                 with self.subTest(path=path, files=list(files)):
                     tasks = {"path": path, "subset": subset, "split": split}
                     self.assertEqual(texts(starling.preview(model="starling-byte", tasks=tasks, rows=99, **NODE)), expected)
+
+    def test_a_card_whose_options_change_the_rows_is_refused(self):
+        def preview(name, options):
+            card = f"---\nconfigs: [{{config_name: default, data_files: train.csv, {options}}}]\n---\n"
+            HUB.repositories["datasets", name] = Repository({"README.md": card.encode(), "train.csv": b"prompt;answer\nWhy;So\n"})
+            return texts(starling.preview(model="starling-byte", tasks=name, **NODE))
+
+        self.assertEqual(preview("org/detected", "sep: ';', header: 0, language: en"), ["Why"])
+        for key, value in {"sep": "'|'", "names": "[prompt, answer]", "skiprows": 1, "header": "null"}.items():
+            with self.subTest(key), self.assertRaisesRegex(starling.Error, f"without the option `{key}`.*load_dataset"):
+                preview(f"org/{key}", f"{key}: {value}")
+
+    def test_images_that_a_text_only_model_would_not_see_are_refused(self):
+        image = {"bytes": "iVBORw0KGgo="}
+        with self.assertRaisesRegex(starling.Error, "task row-000001: column `image`: the model takes no images.*rename"):
+            self.train(tasks=[ROWS[0], {**ROWS[1], "image": image}], reward=correct)
+        self.train(tasks=[{**ROWS[0], "target": image, "image": "cat.png"}], reward=correct).wait()
 
     def test_a_preview_shows_what_trains_and_moves_no_weights(self):
         model, rows = self.publish(), [{**row, "source": "a"} for row in chats(ROWS)]
@@ -135,6 +164,12 @@ class Models(Case):
         job = self.train(model=self.publish(**BASE_MODEL), transcripts=chats(ROWS), **LORA).wait()
         for folder in (job.export(self.out / "whole"), job.export(self.out / "adapter", adapter=True) / "base"):
             self.assertEqual(json.loads((folder / "generation_config.json").read_text())["eos_token_id"], [256, 257])
+
+    def test_an_export_prints_nothing_about_other_programs(self):
+        job = self.train(transcripts=chats(ROWS)).wait()
+        words = ["starling", "--data", NODE["data"], "checkpoint", "export", job.model, "--out", self.out]
+        self.assertEqual(subprocess.run(words, capture_output=True, text=True, check=True).stderr, "")
+        self.assertIn("export with the format `gguf`", (self.out / "Modelfile").read_text())
 
     def test_conversations_for_a_model_without_a_template_are_refused_at_submission(self):
         files = {name: content for name, content in EMBEDDED.items() if name != "chat_template.jinja"}

@@ -228,8 +228,13 @@ class Tools(Scripted):
             with self.subTest(message), self.assertRaisesRegex((TypeError, ValueError), message):
                 self.train(model="/no/such/model", tasks=TASKS, reward=correct, **keys)
 
-    def test_the_submission_says_when_calls_cannot_be_parsed(self):
+    def test_calls_that_cannot_be_parsed_refuse_tools_and_warn_only_an_agent(self):
         model = write_model(self.out, [], TEMPLATE.replace("tool_call>", "invoke>"))
+        for keys in ({"tools": [multiply]}, {"environment_factory": Counter}):
+            with self.subTest(keys), self.assertRaisesRegex(starling.Error, "tool calls can be parsed.*<invoke>"):
+                self.train(model=model, tasks=TASKS, reward=correct, **keys)
+        self.train(model=model, tasks=TASKS, reward=correct).stop()
+        self.assertNotIn("cannot be parsed", self.told.getvalue())
         self.train(model=model, tasks=TASKS, agent=print).stop()
         self.assert_told("model: its tool calls cannot be parsed, .*<invoke>")
 

@@ -12,6 +12,7 @@ pub fn job(id: u8, name: &str) -> Job {
         warm_start: None,
         straggler_timeout_s: None,
         groups_per_step: None,
+        has_kl_penalty: false,
         script: None,
         shortage: None,
         resumes: None,

@@ -23,7 +23,7 @@ pub fn seconds(at: Timestamp) -> f64 {
 
 impl Point {
     /// The metrics of step number `step`. One that is not a finite number, or was not measured, is left out.
-    pub fn of_step(step: u64, summary: &StepSummary) -> Self {
+    pub fn of_step(step: u64, summary: &StepSummary, has_kl_penalty: bool) -> Self {
         let m = &summary.metrics;
         let counts = [
             ("groups_uninformative", m.groups_uninformative),
@@ -49,10 +49,10 @@ impl Point {
                 ("masked_fraction", m.masked_fraction),
                 ("correction_weight", m.correction_weight),
                 ("mismatch_kl", m.mismatch_kl),
-                ("reference_kl", m.reference_kl),
                 ("entropy", m.entropy),
-                ("mfu", m.mfu),
             ]);
+            train.extend(has_kl_penalty.then_some(("reference_kl", m.reference_kl)));
+            train.extend((m.mfu > 0.0).then_some(("mfu", m.mfu)));
         }
         train.extend(m.teacher_kl.map(|kl| ("teacher_kl", kl)));
         train.extend(m.update_kl.map(|kl| ("update_kl", kl)));
@@ -128,7 +128,7 @@ mod tests {
     use starling_protocol::step::{EqualRewardsCause, EvalScore, StepMetrics};
 
     fn point(metrics: StepMetrics) -> Point {
-        Point::of_step(3, &StepSummary { at: Timestamp(1_700_000_000_500), metrics, ..examples::step(1, 3) })
+        Point::of_step(3, &StepSummary { at: Timestamp(1_700_000_000_500), metrics, ..examples::step(1, 3) }, true)
     }
 
     #[test]
@@ -157,6 +157,7 @@ mod tests {
             engines: Some(starling_protocol::step::StepEngines::default()),
             grammar: Some(Default::default()),
             episode_stats: Some(Default::default()),
+            mfu: 0.4,
             teacher_kl: Some(0.5),
             update_kl: Some(0.004),
             rate_factor: Some(2.0),
@@ -187,6 +188,17 @@ mod tests {
         let has =
             ["reward/sums", "train/trained_tokens", "train/loss", "train/entropy"].map(|tag| tags.contains_key(tag));
         assert_eq!(has, [true, true, false, false]);
+    }
+
+    #[test]
+    fn a_figure_that_was_not_measured_is_not_reported_as_zero() {
+        let metrics = StepMetrics { trained_tokens: 9, ..StepMetrics::default() };
+        let step = StepSummary { metrics, ..examples::step(1, 3) };
+        let reported = |has_kl_penalty| {
+            let tags = Point::of_step(3, &step, has_kl_penalty).values;
+            ["train/reference_kl", "train/mfu"].map(|tag| tags.get(tag).copied())
+        };
+        assert_eq!([reported(false), reported(true)], [[None, None], [Some(0.0), None]]);
     }
 
     #[test]

@@ -45,5 +45,5 @@ pub use backend::{
 };
 pub use gateway::{AbortError, BeginError, EndError, EpisodeHandle, EpisodeInfo, Gateway, GatewayConfig};
 pub use http::{ApiKey, KeyLimits, permissions, with_request_ids};
-pub use modelfile::{MODELFILE_NOTE, modelfile};
+pub use modelfile::modelfile;
 pub use one_to_many::{Candidate, Judge, JudgeError, ModelJudge, asked_again, number_in, winner_in};

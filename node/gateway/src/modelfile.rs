@@ -15,8 +15,6 @@ const TOOL: &str = "starlingtool";
 const CALLED: &str = "starlingcalled";
 const ARGUMENT: &str = "starlingargument";
 
-/// Begins the lines of a `Modelfile` that the export also shows to its user.
-pub const MODELFILE_NOTE: &str = "# Note: ";
 const NEEDS_GGUF: &str = "from release 0.34.1 on, Ollama imports no adapters, and safetensors only where it has MLX; \
     for Ollama, export with the format `gguf` and without `adapter`";
 const DROPS_RETURN: &str = "if the model was trained with tools that have a return type, llama.cpp's server and Ollama \
@@ -28,7 +26,7 @@ const DROPS_RETURN: &str = "if the model was trained with tools that have a retu
 pub fn modelfile(format: &ChatFormat, weights: &str) -> String {
     let is_one_gguf = weights.ends_with(".gguf") && weights.lines().count() == 1;
     let notes = [(!is_one_gguf).then_some(NEEDS_GGUF), renders_return(format).then_some(DROPS_RETURN)];
-    let notes: String = notes.into_iter().flatten().flat_map(|note| [MODELFILE_NOTE, note, "\n"]).collect();
+    let notes: String = notes.into_iter().flatten().flat_map(|note| ["# Note: ", note, "\n"]).collect();
     let mut file = format!("# Import this directory with `ollama create NAME`.\n{notes}{weights}\n");
     let Some(template) = template(format) else { return file };
     let _ = writeln!(file, "TEMPLATE \"\"\"{template}\"\"\"");

@@ -126,6 +126,21 @@ pub fn tokenize_prompt(
     Ok(TokenizedRow { sequences: vec![TokenSequence { tokens, trained: Vec::new() }], notes, unused_columns })
 }
 
+/// Refuses a task whose images would not reach the model, which would then be scored without seeing them.
+///
+/// # Errors
+/// [`TranscriptError::Refused`] with the column.
+pub fn check_prompt_images(format: &ChatFormat, line: &str) -> Result<(), TranscriptError> {
+    let refusal = match format.image_token() {
+        None => row::image_column(line).map(|name| format!("column `{name}`: {NO_IMAGES}")),
+        Some(_) => row::image_path_column(line).map(|name| {
+            format!("column `{name}`: expected images, such as those of `PIL.Image.open`, got paths or URLs")
+        }),
+    };
+    let remedy = "remove or rename the column if the model is not to see it";
+    refusal.map_or(Ok(()), |why| Err(TranscriptError::Refused(format!("{why}; {remedy}"))))
+}
+
 /// The prompt of a conversation's first completion.
 fn rendered(format: &ChatFormat, chat: &Chat<'_>) -> Result<String, FormatError> {
     let conversation = chat.clone().conversation(format);

@@ -5,7 +5,7 @@ use starling_api::checkpoint::check_empty;
 use starling_api::client::AdminClient;
 use starling_api::types::jobs::StepsQuery;
 use starling_api::types::models::{CheckpointQuery, ExportPart, Exported};
-use starling_api::units::{harmless, short};
+use starling_api::units::short;
 use starling_api::{BadInput, adapter_base, print, routes};
 use starling_core::maintenance::MaintenanceConfig;
 use starling_protocol::checkpoint::CheckpointKind;
@@ -35,11 +35,6 @@ pub async fn export_command(
     let download = async |query, out: PathBuf| client.download(routes::CHECKPOINT.at(&model), &query, &out).await;
     let version = download(query.clone(), out.clone()).await?;
     let base = if with_base { adapter_base::add(&out, &query, version, download).await? } else { None };
-    let modelfile = std::fs::read_to_string(out.join("Modelfile")).unwrap_or_default();
-    let comments = modelfile.lines().take_while(|line| line.starts_with('#'));
-    for note in comments.filter_map(|line| line.strip_prefix(starling_gateway::MODELFILE_NOTE)) {
-        eprintln!("starling: {}", harmless(note));
-    }
     let exported = Exported { model: model.clone(), version, out: out.clone(), base };
     print(json, &exported, || {
         let what = match query.part {

@@ -58,7 +58,7 @@ pub struct EpisodeColumns {
     pub evaluation: bool,
     /// The job's step that took the episode, counted from 1; 0 if none did.
     pub step: u64,
-    /// With the judges' scores if a step took the episode; null if it is unscored.
+    /// With the judges' scores; null if the episode is unscored, or the job has judges and no step took it.
     pub reward: Option<f32>,
     pub end: EpisodeEnd,
     pub turns: usize,

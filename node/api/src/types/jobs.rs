@@ -164,6 +164,9 @@ pub struct Job {
     /// The number of groups in a step, or of transcripts.
     #[serde(default)]
     pub groups_per_step: Option<u32>,
+    /// Whether its loss has a KL penalty. Otherwise its steps do not measure `reference_kl`.
+    #[serde(default)]
+    pub has_kl_penalty: bool,
     /// How the Python script that submitted the job runs its episodes; null once the job is over, except for the
     /// last job that trained its model.
     #[serde(default)]
@@ -205,6 +208,7 @@ impl Job {
             warm_start: job.settings.as_ref().and_then(|settings| settings.warm_start),
             straggler_timeout_s: job.settings.as_ref().and_then(|settings| settings.straggler_timeout_s),
             groups_per_step: job.settings.as_ref().map(|settings| settings.groups_per_step),
+            has_kl_penalty: job.settings.as_ref().is_some_and(|settings| settings.has_kl_penalty),
             script: job.settings.as_ref().and_then(|settings| settings.script.clone()),
             shortage: None,
             resumes: job.settings.as_ref().and_then(|settings| settings.resumes.clone()),

@@ -47,11 +47,11 @@ impl BatchSource for Distillation {
     fn score_rollout(&self, rollout: &Rollout) -> Option<PendingMean> {
         let Purpose::Eval { greedy: false, .. } = rollout.purpose else { return None };
         let samples = samples_of_rollout(rollout, &Credit::Episode(0.0), false, (0, 0), &Unproven::new());
-        let (scorer, model, set) = (self.scorer.clone(), self.teacher.model.clone(), rollout.task.set.clone());
+        let (scorer, teacher, set) = (self.scorer.clone(), self.teacher.clone(), rollout.task.set.clone());
         Some(Box::pin(async move {
             let mut kl = TokenMean::default();
             for sample in samples {
-                let logprobs = scorer.logprobs(&model, None, &sample.tokens).await;
+                let logprobs = score(&scorer, &teacher, &sample).await;
                 kl = logprobs.map_or(kl, |logprobs| kl.with(reverse_kl(&sample, &logprobs)));
             }
             Ok((set, kl))
@@ -75,7 +75,7 @@ async fn teach(scorer: Scorer, teacher: TeacherSpec, samples: Vec<Sample>) -> Pr
     let taught = stream::iter(samples).map(|mut sample| {
         let (scorer, teacher) = (&scorer, &teacher);
         async move {
-            let logprobs = scorer.logprobs(&teacher.model, None, &sample.tokens).await;
+            let logprobs = score(scorer, teacher, &sample).await;
             let kl = logprobs.map(|logprobs| add_term(&mut sample, &logprobs, teacher.weight));
             (sample, kl)
         }
@@ -88,6 +88,36 @@ async fn teach(scorer: Scorer, teacher: TeacherSpec, samples: Vec<Sample>) -> Pr
         teacher_kl: kls.into_iter().flatten().fold(TokenMean::default(), TokenMean::with).get(),
         ..PreparedSamples::default()
     }
+}
+
+/// The teacher's log-probability of each token of `sample`, or `None` if it refuses them.
+///
+/// A teacher that stops with other tokens than its student would punish every end, until the student never stops. So
+/// the student's end gets the teacher's probability of stopping there.
+async fn score(scorer: &Scorer, teacher: &TeacherSpec, sample: &Sample) -> Option<Vec<f32>> {
+    let mut logprobs = scorer.logprobs(&teacher.model, None, &sample.tokens).await?;
+    let mut ends = Vec::new();
+    for at in (0..sample.tokens.len()).filter(|at| sample.loss_mask[*at]) {
+        if teacher.student_ends.contains(&sample.tokens[at]) {
+            ends.push(at);
+        } else if teacher.teacher_ends.contains(&sample.tokens[at]) {
+            // The student does not stop at this token, so it must not learn to write it.
+            logprobs[at] = LOGPROB_MIN;
+        }
+    }
+    for end in &teacher.teacher_ends {
+        let replaced: Vec<usize> = ends.iter().copied().filter(|at| sample.tokens[*at] != *end).collect();
+        if replaced.is_empty() {
+            continue;
+        }
+        let mut tokens = sample.tokens.clone();
+        replaced.iter().for_each(|at| tokens[*at] = *end);
+        let of_end = scorer.logprobs(&teacher.model, None, &tokens).await?;
+        for at in replaced {
+            logprobs[at] = (logprobs[at].exp() + of_end[at].exp()).ln();
+        }
+    }
+    Some(logprobs)
 }
 
 /// The estimate of the reverse KL divergence from the teacher, whose log-probabilities of the tokens are given.

@@ -50,6 +50,9 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
         } else if rollout.needs_limit_reward() {
             rollout.reward = job.limit_reward(&rollout.task.set).into();
             rollout.unscored = false;
+        } else if !job.spec.judging.judges.is_empty() {
+            // Only a step records the judges' scores, and the agent's own reward is just a part of the job's.
+            rollout.unscored = true;
         }
         exported(&format, id, &rollout, step.as_ref().map_or(0, |(number, _)| *number))
     };

@@ -80,15 +80,18 @@ async fn entries_of(node: &Node, announced: ModelAnnouncement, deadline: Instant
 /// `GET /steps/MODEL`.
 pub(super) async fn steps(node: Node, model: ModelName, query: StepsQuery) -> Result<StepList, AdminError> {
     let steps = node.core.steps(&model, PolicyVersion(query.from)).await.map_err(AdminError::failed)?;
-    let flat_metrics = steps.iter().filter(|_| query.flat).map(|step| Point::of_step(0, step).values).collect();
     let jobs = if query.flat && !steps.is_empty() {
         node.job_progress.of(&node.core, &model).await
     } else {
         JobList::default()
     };
+    let flat_metrics = steps.iter().filter(|_| query.flat).map(|step| {
+        let job = jobs.known().find(|job| job.job == step.job);
+        Point::of_step(0, step, job.is_none_or(|job| job.has_kl_penalty)).values
+    });
     let notices = steps.iter().filter(|_| query.flat).map(|step| {
         let group_size = jobs.known().find(|job| job.job == step.job).and_then(|job| job.group_size);
         warnings(&step.metrics, group_size.map(u64::from)).into_iter().chain(alarm(&step.metrics)).collect()
     });
-    Ok(StepList { model, flat_metrics, notices: notices.collect(), steps })
+    Ok(StepList { model, flat_metrics: flat_metrics.collect(), notices: notices.collect(), steps })
 }

@@ -15,7 +15,7 @@ use std::time::Duration;
 /// A figure of the newest step that trained: its name, what it is, and where it stands.
 type Figure = (&'static str, &'static str, fn(&StepMetrics) -> f64);
 
-const FIGURES: [Figure; 10] = [
+const FIGURES: [Figure; 9] = [
     ("loss", "Mean loss per trained token of the newest step that trained", |m| m.loss),
     ("grad_norm", "Gradient norm before clipping", |m| m.grad_norm),
     ("entropy_nats", "Entropy of the policy, a token", |m| m.entropy),
@@ -27,7 +27,6 @@ const FIGURES: [Figure; 10] = [
     ("masked_ratio", "Share of trained tokens that a correction dropped", |m| m.masked_fraction),
     ("learning_rate", "Learning rate of the newest step that trained", |m| m.learning_rate),
     ("staleness_versions", "Mean age of the trained tokens, in versions", |m| m.staleness_mean),
-    ("mfu_ratio", "Share of the device's arithmetic that the optimizer used", |m| m.mfu),
 ];
 
 fn labels(model: &ModelName) -> Labels {
@@ -149,6 +148,9 @@ fn show_newest(page: &mut Part<'_>, led: &[Led]) {
         let values = led.iter().filter_map(|led| Some((labels(&led.model), figure(led.totals.trained.as_ref()?))));
         page.gauges(name, help, values);
     }
+    let mfu = led.iter().filter_map(|led| Some((labels(&led.model), led.totals.trained.as_ref()?.mfu)));
+    // Only the built-in trainer measures it.
+    page.gauges("mfu_ratio", "Share of the device's arithmetic that the optimizer used", mfu.filter(|it| it.1 > 0.0));
     let newest = led.iter().filter_map(|led| Some((&led.model, led.totals.newest.as_ref()?)));
     let stats = newest.clone().filter_map(|(model, step)| Some((labels(model), step.metrics.rollout_stats.as_ref()?)));
     show_stats(page, ("", "step"), &stats.collect::<Vec<_>>());

@@ -260,8 +260,9 @@ impl<'a> JobModel<'a> {
     }
 }
 
-/// Refuses a submission by its models' small files, so before any weights are downloaded or read. Returns warnings.
-pub(super) async fn check(node: &Node, s: &Submission) -> Result<Vec<String>, AdminError> {
+/// Refuses a submission by its models' small files, so before any weights are downloaded or read, and fills in the end
+/// tokens of its teacher. Returns warnings.
+pub(super) async fn check(node: &Node, s: &mut Submission) -> Result<Vec<String>, AdminError> {
     let (teacher, is_shared) = (JobModel::teacher(s), s.spec.strangers.may_serve());
     if teacher.is_none() && !is_shared && s.model.hub.is_none() && s.model.image_processor.is_empty() {
         return Ok(Vec::new());
@@ -277,9 +278,12 @@ pub(super) async fn check(node: &Node, s: &Submission) -> Result<Vec<String>, Ad
     let Some(teacher) = teacher else { return Ok(Vec::new()) };
     let (of_teacher, _) = teacher.describe(node).await?;
     let names = (s.spec.model.clone(), teacher.name.clone());
-    blocking(move || super::teacher::check((&names.0, &files), (&names.1, &of_teacher)))
-        .await
-        .map_err(AdminError::failed)?
+    let compare = move || super::teacher::check((&names.0, &files), (&names.1, &of_teacher));
+    let found = blocking(compare).await.map_err(AdminError::failed)??;
+    if let Some(spec) = &mut s.spec.teacher {
+        (spec.student_ends, spec.teacher_ends) = (found.student_ends, found.teacher_ends);
+    }
+    Ok(found.warnings)
 }
 
 /// Whether the node knows the model. Just after its start it may have models in its store that it has not announced

@@ -30,6 +30,7 @@ use starling_protocol::algorithm::AlgorithmSpec;
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::formula::LossFormula;
 use starling_protocol::job::{JobSpec, ScheduleShape};
+use starling_protocol::judge::{JudgedBy, Judging};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
@@ -84,6 +85,14 @@ fn check_spec(spec: &JobSpec) -> Result<(), AdminError> {
         return Err(AdminError::bad(format!(
             "`groups_per_step` times `group_size`: expected at most {EPISODES_PER_STEP_MAX} episodes, got {episodes}"
         )));
+    }
+    let Judging { reward_weight, judges } = &spec.judging;
+    let only_compares = *reward_weight == 0.0 && judges.iter().all(|it| matches!(it.by, JudgedBy::Compare(..)));
+    if only_compares && spec.evaluate.is_some() && !spec.teacher.as_ref().is_some_and(|it| it.alone) {
+        return Err(AdminError::bad(
+            "evaluate: expected a reward that scores a single episode, got only judges with `compare`, which would give \
+             every version 0: add a judge with a `rubric` or a `program`, set `reward_weight`, or do not evaluate",
+        ));
     }
     Ok(())
 }

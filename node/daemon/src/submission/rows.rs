@@ -22,6 +22,8 @@ use std::time::Duration;
 const PREVIEWED_MAX: usize = 1000;
 /// A submission waits no longer for a model's files if it needs them only for warnings.
 const TEMPLATE_WAIT_MAX: Duration = Duration::from_secs(5);
+/// The arguments of a script with which Starling runs the model's tool calls.
+const TOOLS: [&str; 2] = ["tools", "environment_factory"];
 
 /// A submission with tokens in place of its transcripts.
 pub(super) struct Tokenized {
@@ -34,13 +36,14 @@ pub(super) struct Tokenized {
 pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized, AdminError> {
     store_files(node, &mut s).await?;
     let (mut warnings, mut unlike_trl, checks_prompts) = (Vec::new(), Vec::new(), s.check_prompts);
-    if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts {
+    if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts && !has_functions(&s.spec, &TOOLS) {
         let warnings = check_template(node, &s).await.unwrap_or_default();
         return Ok(Tokenized { submission: s, warnings, notes: Vec::new() });
     }
     let (files, node) = (JobModel::trained(&s).small_files(node).await?, node.clone());
     let work = move || {
         let tokenizer = SetTokenizer::new(node, &files, requests::defaults(&s.spec))?;
+        check_tool_calls(&tokenizer.format, &s.spec)?;
         warnings.extend(template_warnings(&tokenizer.format, &s.spec));
         for (name, file, is_supervised) in
             files_of(&mut s).filter(|(.., is_supervised)| *is_supervised || checks_prompts)
@@ -72,18 +75,40 @@ pub(super) async fn check_template(node: &Node, submission: &Submission) -> Opti
         .ok()?
 }
 
+/// Whether the job's script has functions in one of these `arguments`.
+fn has_functions(spec: &JobSpec, arguments: &[&str]) -> bool {
+    let mut functions = spec.script.iter().flat_map(|script| &script.functions);
+    functions.any(|(argument, names)| arguments.contains(&argument.as_str()) && !names.is_empty())
+}
+
+/// Refuses a script whose tools would never run.
+fn check_tool_calls(format: &ChatFormat, spec: &JobSpec) -> Result<(), AdminError> {
+    let is_unreadable = |problem: &&TemplateProblem| {
+        matches!(problem, TemplateProblem::UnreadableCalls { .. } | TemplateProblem::ResponseTemplate(_))
+    };
+    match format.problems().iter().find(is_unreadable).filter(|_| has_functions(spec, &TOOLS)) {
+        Some(problem) => Err(AdminError::bad(format!(
+            "model: expected a model whose tool calls can be parsed, because the job has tools, but {problem}; give the \
+             model a chat template with a supported format, or pass an `agent` that reads the calls itself"
+        ))),
+        None => Ok(()),
+    }
+}
+
 fn template_warnings(format: &ChatFormat, spec: &JobSpec) -> Vec<String> {
+    let uses_no_tools = has_functions(spec, &["reward", "environment"]) && !has_functions(spec, &TOOLS);
     let warning = |problem: &TemplateProblem| {
         let effect = match problem {
             TemplateProblem::Prompt(_) => "chat requests will be refused",
+            _ if uses_no_tools => return None,
             TemplateProblem::Tools(_) | TemplateProblem::Calls(_) => "it gets tools in a format that it may not know",
             TemplateProblem::UnreadableCalls { .. } | TemplateProblem::ResponseTemplate(_) => {
                 "its tool calls cannot be parsed, and will be taken for ordinary text"
             }
         };
-        format!("model: {effect}, because {problem}")
+        Some(format!("model: {effect}, because {problem}"))
     };
-    format.problems().iter().map(warning).chain(requests::warnings(format, spec)).collect()
+    format.problems().iter().filter_map(warning).chain(requests::warnings(format, spec)).collect()
 }
 
 /// `POST /jobs/preview`. The collector deletes the rows, which no job names.

@@ -7,16 +7,25 @@ use serde_json::Value;
 use starling_gateway::supervised::tokenize;
 use starling_gateway::text::ChatFormat;
 use starling_protocol::ModelName;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 const SAMPLE_CHAT: &str = r#"{"messages": [{"role": "user", "content": "Q"}, {"role": "assistant", "content": "A"}]}"#;
 const SAMPLE_TEXT: &str = r#"{"prompt": "Q", "completion": " A"}"#;
 
-/// Refuses a teacher with another vocabulary, and returns warnings about other differences. Blocks.
+/// How a teacher differs from its student.
+#[derive(Default)]
+pub(super) struct Differences {
+    pub(super) warnings: Vec<String>,
+    /// See [`starling_protocol::teacher::TeacherSpec`].
+    pub(super) student_ends: Vec<u32>,
+    pub(super) teacher_ends: Vec<u32>,
+}
+
+/// Refuses a teacher with another vocabulary. Blocks.
 pub(super) fn check(
     (student, own): (&ModelName, &SmallFiles),
     (teacher, other): (&ModelName, &SmallFiles),
-) -> Result<Vec<String>, AdminError> {
+) -> Result<Differences, AdminError> {
     if let Some((id, own, other)) = first_difference(own, other) {
         return Err(AdminError::bad(format!(
             "teacher.model: expected the tokenizer of {student}, in which token {id} is {own}, got that of {teacher}, in \
@@ -24,16 +33,16 @@ pub(super) fn check(
         )));
     }
     // The import refuses a model without a chat format, and says why.
-    let (Ok(own), Ok(other)) = (chat_format(own), chat_format(other)) else { return Ok(Vec::new()) };
-    let mut warnings = Vec::new();
-    let ends = [SAMPLE_CHAT, SAMPLE_TEXT].map(|row| sample(&own, row).zip(sample(&other, row)));
-    if let Some(((_, own), (_, other))) = ends.iter().flatten().find(|(own, other)| own.1 != other.1) {
-        warnings.push(format!(
-            "teacher.model: {student} ends its completions with {own:?} and {teacher} with {other:?}, so the student may \
-             unlearn to stop: give it the teacher's chat template and end token, and a warm start"
-        ));
+    let (Ok(own), Ok(other)) = (chat_format(own), chat_format(other)) else { return Ok(Differences::default()) };
+    let (mut warnings, mut student_ends, mut teacher_ends) = (Vec::new(), Vec::new(), Vec::new());
+    let [of_own, of_other] = [&own, &other].map(|format| [SAMPLE_CHAT, SAMPLE_TEXT].map(|row| sample(format, row)));
+    let [own_ends, other_ends] =
+        [&of_own, &of_other].map(|samples| samples.iter().flatten().map(|(_, end)| *end).collect::<BTreeSet<u32>>());
+    if own_ends != other_ends {
+        student_ends.extend(own_ends.union(&other_ends).filter(|end| own.stop_ids().contains(end)));
+        teacher_ends.extend(other_ends);
     }
-    if let Some(((own, _), (other, _))) = ends[0].as_ref().filter(|(own, other)| own.0 != other.0) {
+    if let Some(((own, _), (other, _))) = of_own[0].as_ref().zip(of_other[0].as_ref()).filter(|(a, b)| a.0 != b.0) {
         warnings.push(format!(
             "teacher.model: {teacher} scores prompts in the chat template of {student}, {own:?}, and not in its own, {other:?}"
         ));
@@ -45,14 +54,14 @@ pub(super) fn check(
             own.context_len()
         ));
     }
-    Ok(warnings)
+    Ok(Differences { warnings, student_ends, teacher_ends })
 }
 
 /// The prompt of `row`, and the token that ends its answer.
-fn sample(format: &ChatFormat, row: &str) -> Option<(String, String)> {
+fn sample(format: &ChatFormat, row: &str) -> Option<(String, u32)> {
     let sequence = tokenize(format, row).ok()?.sequences.pop()?;
     let (start, end) = *sequence.trained.first()?;
-    Some((format.decode_all(&sequence.tokens[..start]), format.decode_all(&sequence.tokens[end - 1..])))
+    Some((format.decode_all(&sequence.tokens[..start]), sequence.tokens[end - 1]))
 }
 
 /// The first id that two models' tokenizers give to different tokens, with these. The teacher may have more tokens.

@@ -8,7 +8,7 @@ use rayon::prelude::*;
 use starling_api::types::preview::{Lengths, SetPreview};
 use starling_core::task_sets::{Span, TaskReader};
 use starling_gateway::supervised::{
-    Note, RequestDefaults, TokenizedRow, TranscriptError, tokenize_prompt, tokenize_with,
+    Note, RequestDefaults, TokenizedRow, TranscriptError, check_prompt_images, tokenize_prompt, tokenize_with,
 };
 use starling_gateway::text::ChatFormat;
 use starling_protocol::manifest::Manifest;
@@ -86,7 +86,8 @@ impl SetTokenizer {
             let results: Vec<_> =
                 self.pool.install(|| batch.par_iter().map(|(_, line)| self.row(rows, line)).collect());
             for ((id, _), result) in batch.drain(..).zip(results) {
-                let (row, tokens) = result.map_err(|e| AdminError::bad(format!("{name}: transcript {id}: {e}")))?;
+                let kind = if rows == Rows::Transcripts { "transcript" } else { "task" };
+                let (row, tokens) = result.map_err(|e| AdminError::bad(format!("{name}: {kind} {id}: {e}")))?;
                 findings.add(id, &row, tokens);
                 if !row.sequences.is_empty() {
                     take(TokenizedTranscript { id: id.into(), sequences: row.sequences })?;
@@ -108,6 +109,11 @@ impl SetTokenizer {
 
     /// The row as far as the model's context has room for it, and its number of tokens before that.
     fn row(&self, rows: Rows, line: &str) -> anyhow::Result<(TokenizedRow, usize)> {
+        match rows {
+            Rows::Prompts | Rows::SomePrompts => check_prompt_images(&self.format, line)?,
+            // An agent may open the files itself, and a transcript has its whole prompt in its messages.
+            Rows::Tasks | Rows::Transcripts => {}
+        }
         let mut row = match rows {
             Rows::Transcripts => tokenize_with(&self.format, line, &self.defaults)?,
             Rows::Prompts | Rows::SomePrompts | Rows::Tasks => {

@@ -35,11 +35,10 @@ pub(super) fn as_openai(
     for key in MARKS {
         let Some(mark) = message.shift_remove(key) else { continue };
         let value = mark.as_str().map_or_else(|| mark.clone(), |text| decoded(text.to_lowercase().into()));
-        let weight = value.as_f64().or(value.as_bool().map(f64::from)).filter(|weight| *weight >= 0.0);
+        let weight = value.as_f64().or(value.as_bool().map(f64::from)).filter(|weight| [0.0, 1.0].contains(weight));
         let wrong = || TranscriptError::value(&format!("messages[{at}].{key}"), "0, 1 or a boolean", &mark);
         let weight = weight.ok_or_else(wrong)?;
         notes.insert(Note::UnlikeTrl(Difference::Reads(key)));
-        notes.extend((weight > 0.0 && (weight - 1.0).abs() > 0.0).then_some(Note::FractionalWeight));
         trains &= weight > 0.0;
     }
     if let Some(calls) = message.get_mut("tool_calls") {
@@ -114,13 +113,24 @@ fn convert_call(call: &mut Value, tools: &Value, notes: &mut Notes) -> bool {
     } else {
         converts(notes, "`arguments` in JSON strings");
     }
-    let is_rounded =
-        |_: &str, value: &Value| value.is_f64() && value.as_f64().is_some_and(|n| n.abs() >= i64::MAX as f64);
-    notes.extend(contains("", &arguments, &is_rounded).then_some(Note::RoundedArgument));
     if !arguments.is_string() {
         *written = arguments.to_string().into();
     }
     arguments.is_object() || arguments.is_null()
+}
+
+/// Whether a call of the converted `message` has an integer beyond 64 bits, which reading `line` has made a float.
+pub(super) fn has_rounded_argument(message: &Value, line: &str) -> bool {
+    let is_rounded = |_: &str, value: &Value| {
+        let is_written = |word: &str| {
+            word.bytes().all(|digit| digit.is_ascii_digit())
+                && serde_json::from_str(word).ok() == value.as_f64().map(f64::abs)
+        };
+        let is_large = value.is_f64() && value.as_f64().is_some_and(|n| n.abs() >= i64::MAX as f64);
+        is_large && line.split(|c: char| !c.is_ascii_alphanumeric() && c != '.').any(is_written)
+    };
+    let mut calls = message["tool_calls"].as_array().into_iter().flatten();
+    calls.any(|call| contains("", &decoded(call["function"]["arguments"].clone()), &is_rounded))
 }
 
 /// The column of tools in OpenAI's form.

@@ -20,7 +20,6 @@ pub enum Note {
     NullArguments,
     NullsInTools,
     RoundedArgument,
-    FractionalWeight,
     UnusedKey(String),
     UnusedVariable(String),
     /// TRL's `SFTTrainer` would train other tokens, which is no fault of the row.
@@ -66,8 +65,9 @@ impl fmt::Display for Note {
             Self::NullsInTools => {
                 f.write_str("nulls in `tools` are removed, because tables add them for the keys of other rows")
             }
-            Self::RoundedArgument => f.write_str("a number in `arguments` exceeds 64 bits, and may be rounded"),
-            Self::FractionalWeight => f.write_str("a `weight` other than 0 counts as 1"),
+            Self::RoundedArgument => {
+                f.write_str("a message does not train, because an integer in its call's `arguments` exceeds 64 bits")
+            }
             Self::UnusedKey(key) => write!(f, "the key {key:?} of a message is not used"),
             Self::UnusedVariable(name) => {
                 write!(f, "the model's chat template does not read {name:?} of `chat_template_kwargs`")

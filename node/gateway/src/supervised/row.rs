@@ -1,6 +1,6 @@
 //! The forms in which datasets have transcripts and prompts.
 
-use super::messages::{as_openai, tools_of};
+use super::messages::{as_openai, has_rounded_argument, tools_of};
 use super::{Difference, Note, TranscriptError};
 use crate::api::images;
 use serde_json::value::RawValue;
@@ -186,7 +186,12 @@ impl Row {
         for (at, message) in messages.iter_mut().enumerate() {
             let is_truncated = message.as_object_mut().and_then(|it| it.shift_remove(TRUNCATED)) == Some(true.into());
             notes.extend(is_truncated.then_some(Note::UnlikeTrl(Difference::Reads(TRUNCATED))));
-            if as_openai(at, message, &tools, &mut notes)? && at >= given.max(1) {
+            if !as_openai(at, message, &tools, &mut notes)? || at < given.max(1) {
+                continue;
+            }
+            if has_rounded_argument(message, line) {
+                notes.insert(Note::RoundedArgument);
+            } else {
                 answers.push(TrainedMessage { at, is_truncated });
             }
         }
@@ -239,6 +244,17 @@ pub(super) fn image_column(line: &str) -> Option<&'static str> {
     let mut columns = Columns::of(line).ok()?;
     let is_image = |value: Value| value.get(0).unwrap_or(&value)["bytes"].is_string();
     ["images", "image"].into_iter().find(|name| columns.take(name).is_ok_and(is_image))
+}
+
+/// The column that names image files, in a row that has no images themselves.
+pub(super) fn image_path_column(line: &str) -> Option<&'static str> {
+    let mut columns = Columns::of(line).ok().filter(|_| image_column(line).is_none())?;
+    let is_path = |value: Value| {
+        let first = value.get(0).unwrap_or(&value);
+        let path = first.get("path").unwrap_or(first).as_str().unwrap_or_default().to_lowercase();
+        path.contains("://") || [".png", ".jpg", ".jpeg", ".webp"].iter().any(|ending| path.ends_with(ending))
+    };
+    ["images", "image"].into_iter().find(|name| columns.take(name).is_ok_and(is_path))
 }
 
 /// Checks the files in a column as the API will, and returns their number.

@@ -239,6 +239,20 @@ fn rows_with_images_are_prompts_and_no_transcripts() {
 }
 
 #[test]
+fn a_task_whose_image_paths_would_stay_unopened_is_refused() {
+    let check = |image: Value| {
+        let row = json!({ "prompt": [user("q")], "image": image }).to_string();
+        starling_gateway::supervised::check_prompt_images(&vision_format(), &row).map_err(|error| error.to_string())
+    };
+    for path in [json!("cat.PNG"), json!(["https://example.org/7"]), json!({ "bytes": null, "path": "a/cat.jpg" })] {
+        assert!(check(path).unwrap_err().starts_with("column `image`: expected images"));
+    }
+    for other in [column(&png_frame(3, 1, &[0])), json!("python:3.12"), json!([]), Value::Null] {
+        assert_eq!(check(other), Ok(()));
+    }
+}
+
+#[test]
 fn a_preview_places_and_checks_images_as_an_episode_will() {
     let format = vision_format();
     let file = png_frame(3, 1, &[0]);

@@ -95,7 +95,7 @@ fn marks_and_columns_are_read_or_named() {
         ("weight", json!("0"), 1, vec![]),
         ("weight", json!(false), 1, vec![]),
         ("train", json!("False"), 1, vec![]),
-        ("weight", json!(0.5), 2, vec![Note::FractionalWeight]),
+        ("weight", json!(1.0), 2, vec![]),
         ("masked", json!(true), 2, vec![Note::UnusedKey("masked".into())]),
     ] {
         let (text, got) = shown(&plain(), &row(key, mark));
@@ -107,6 +107,20 @@ fn marks_and_columns_are_read_or_named() {
         read(json!("no")).unwrap_err().to_string(),
         "`messages[1].weight`: expected 0, 1 or a boolean, got \"no\""
     );
+    assert_eq!(read(json!(0.5)).unwrap_err().to_string(), "`messages[1].weight`: expected 0, 1 or a boolean, got 0.5");
+}
+
+#[test]
+fn a_call_with_an_integer_that_would_be_rounded_does_not_train() {
+    let call =
+        |arguments: Value| json!({ "role": "assistant", "tool_calls": [{ "name": "f", "arguments": arguments }] });
+    for arguments in [json!({ "n": 7 }), json!(r#"{"n": 7}"#)] {
+        let row = json!({ "messages": [user("q"), call(arguments)] }).to_string();
+        for (number, trains) in [("18446744073709551615", true), ("6.02e23", true), ("-100000000000000000001", false)] {
+            let read = tokenize(&format(&plain(), &SPECIALS), &row.replace('7', number)).unwrap();
+            assert_eq!((read.sequences.is_empty(), read.notes.contains(&Note::RoundedArgument)), (!trains, !trains));
+        }
+    }
 }
 
 #[test]

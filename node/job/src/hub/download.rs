@@ -40,14 +40,16 @@ impl Shown {
 }
 
 impl Snapshot {
-    /// Downloads those of `files` that the cache lacks. Standard error shows the progress.
+    /// Downloads those of `files` that the cache lacks, or has with other bytes. Standard error shows the progress.
     pub(crate) async fn download(&self, files: &[String]) -> anyhow::Result<()> {
         names::check_paths(Os::CURRENT, files.iter().map(String::as_str).collect::<BTreeSet<_>>())?;
-        let (mut missing, mut of_bytes) = (Vec::new(), 0_u64);
+        let (mut missing, mut of_bytes, mut progress) = (Vec::new(), 0_u64, Progress::default());
         for name in files {
             let file = self.files.get(name).with_context(|| format!("{} has no {name}", self.name))?;
-            if len_of(&self.dir.join(name)) != Some(file.len_bytes) {
-                let there = self.blob(file).and_then(|blob| len_of(&blob).or_else(|| len_of(&partial(&blob))));
+            let link = self.dir.join(name);
+            if !self.is_intact(&link, file, || progress.say(&format!("checking the cached {name} of {}", self.name))) {
+                let blob = self.blob(file).filter(|_| !link.exists());
+                let there = blob.and_then(|blob| len_of(&blob).or_else(|| len_of(&partial(&blob))));
                 of_bytes = of_bytes.saturating_add(file.len_bytes.saturating_sub(there.unwrap_or(0)));
                 missing.push((name, file));
             }
@@ -57,7 +59,7 @@ impl Snapshot {
         }
         self.check_room(of_bytes)?;
         let (client, name) = (HubClient::new(self.kind, &self.name)?, self.name.repository());
-        let mut shown = Shown { progress: Progress::default(), name, done_bytes: 0, of_bytes, since: Instant::now() };
+        let mut shown = Shown { progress, name, done_bytes: 0, of_bytes, since: Instant::now() };
         for (name, file) in missing {
             self.download_one(&client, name, file, &mut shown)
                 .await
@@ -68,6 +70,14 @@ impl Snapshot {
 
     fn blob(&self, file: &HubFile) -> Option<PathBuf> {
         (is_hex(&file.hash, 40) || is_hex(&file.hash, 64)).then(|| self.cache.join("blobs").join(&file.hash))
+    }
+
+    /// Whether `path` has the bytes of `file`. A program that saves a model into the cache overwrites its blobs. Only the
+    /// length counts where the Hub's hash is not known.
+    fn is_intact(&self, path: &Path, file: &HubFile, on_progress: impl FnMut()) -> bool {
+        len_of(path) == Some(file.len_bytes)
+            && (self.blob(file).is_none()
+                || hash_of(path, file, on_progress).is_ok_and(|hash| hash.eq_ignore_ascii_case(&file.hash)))
     }
 
     fn check_room(&self, needed_bytes: u64) -> anyhow::Result<()> {
@@ -99,10 +109,10 @@ impl Snapshot {
             bail!("expected its hash from the Hub, got {:?}", file.hash);
         };
         let _lock = self.lock(file, shown).await?;
-        if len_of(&link) == Some(file.len_bytes) {
+        if self.is_intact(&link, file, || shown.add(0)) {
             return Ok(());
         }
-        if len_of(&blob) != Some(file.len_bytes) {
+        if !self.is_intact(&blob, file, || shown.add(0)) {
             fetch_verified(client, &url, file, &partial(&blob), shown).await?;
             rename(&partial(&blob), &blob)?;
         }
@@ -144,7 +154,7 @@ async fn fetch_verified(
             }
             retries.wait(failure).await?;
         }
-        got = hash_of(path, file, shown)?;
+        got = hash_of(path, file, || shown.add(0))?;
         if got.eq_ignore_ascii_case(&file.hash) {
             return Ok(out.sync_all()?);
         }
@@ -182,7 +192,7 @@ async fn fetch_rest(
 }
 
 /// The hash of `path`, of the kind that `file` has.
-fn hash_of(path: &Path, file: &HubFile, shown: &mut Shown) -> io::Result<String> {
+fn hash_of(path: &Path, file: &HubFile, mut on_progress: impl FnMut()) -> io::Result<String> {
     let mut hasher = digest::Context::new(&digest::SHA256);
     if is_hex(&file.hash, 40) {
         hasher = digest::Context::new(&digest::SHA1_FOR_LEGACY_USE_ONLY);
@@ -191,7 +201,7 @@ fn hash_of(path: &Path, file: &HubFile, shown: &mut Shown) -> io::Result<String>
     let (mut input, mut part) = (File::open(path)?, vec![0; 1 << 20]);
     while let len @ 1.. = input.read(&mut part)? {
         hasher.update(&part[..len]);
-        shown.add(0);
+        on_progress();
     }
     Ok(hex::encode(hasher.finish()))
 }

@@ -3,12 +3,37 @@
 use super::splits::{Splits, inferred, matching};
 use anyhow::Context;
 use serde::Deserialize;
-use serde::de::IgnoredAny;
+use serde_json::Value;
 use std::collections::BTreeMap;
 
 pub(super) const FILE: &str = "README.md";
-/// Keys of a subset that change no row.
-const DESCRIPTIVE: [&str; 2] = ["description", "version"];
+
+/// An option of a subset with which `load_dataset` reads other rows than Starling would.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "expected a card without the option `{key}`, which changes the rows, got {value}: read the dataset with \
+     `load_dataset`, and pass its rows to `starling.train` or save them with `to_parquet`"
+)]
+pub(super) struct UnsupportedOption {
+    key: String,
+    value: Value,
+}
+
+/// Whether this option of the CSV, JSON or Parquet reader of `datasets` selects, names or splits cells in its own way.
+fn changes_rows(key: &str, value: &Value) -> bool {
+    match key {
+        "header" => *value != 0 && *value != "infer",
+        _ if value.is_null() => false,
+        // These separators are detected.
+        "sep" | "delimiter" => !matches!(value.as_str(), Some("," | ";" | "\t" | "\\t")),
+        "quotechar" => *value != "\"",
+        "doublequote" => *value != true,
+        "skiprows" | "skipfooter" | "quoting" => *value != 0,
+        "names" | "column_names" | "usecols" | "columns" | "index_col" | "nrows" | "filters" | "field" | "comment"
+        | "escapechar" | "lineterminator" => true,
+        _ => false,
+    }
+}
 
 #[derive(Debug, Default, Deserialize)]
 pub(super) struct Card {
@@ -24,7 +49,7 @@ struct Subset {
     data_dir: Option<String>,
     data_files: Option<DataFiles>,
     #[serde(flatten)]
-    others: BTreeMap<String, IgnoredAny>,
+    others: BTreeMap<String, Value>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -80,8 +105,8 @@ impl Card {
                 names[0]
             )
         })?;
-        for key in found.others.keys().filter(|key| !DESCRIPTIVE.contains(&key.as_str())) {
-            tracing::warn!("`{key}` of the card is not applied, so the rows may differ from those of `load_dataset`");
+        if let Some((key, value)) = found.others.iter().find(|(key, value)| changes_rows(key, value)) {
+            return Err(UnsupportedOption { key: key.clone(), value: value.clone() }.into());
         }
         let dir = found.data_dir.as_deref().unwrap_or_default().split('/').filter(|part| !matches!(*part, "" | "."));
         let dir: String = dir.flat_map(|part| [part, "/"]).collect();

@@ -204,7 +204,7 @@ pub(super) fn listed_files(
     };
     let wanted = split.map_or(usual.to_vec(), |split| vec![split]);
     splits.and_then(|splits| splits::files_of(&splits, &wanted)).or_else(|error| {
-        let Ok(files) = by_names() else { return Err(error) };
+        let Some(files) = by_names().ok().filter(|_| !error.is::<card::UnsupportedOption>()) else { return Err(error) };
         tracing::warn!(
             "the files are chosen by their names, first {}, where `load_dataset` would fail: {error:#}",
             files[0]

@@ -53,7 +53,7 @@ impl Written {
         if job.steps != self.times.len() as u64 {
             let list = client.call(routes::STEPS.at(&job.model), &StepsQuery::after(self.newest)).await?;
             for step in list.steps.iter().filter(|step| step.job == job.job) {
-                let point = Point::of_step(self.times.len() as u64 + 1, step);
+                let point = Point::of_step(self.times.len() as u64 + 1, step, job.has_kl_penalty);
                 self.times.push(point.time);
                 self.newest = Some(step.version);
                 new.push(point);

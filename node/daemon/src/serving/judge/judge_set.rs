@@ -29,8 +29,11 @@ struct Question<'a> {
 
 /// Questions that the judge of one group gets at a time.
 const AT_ONCE_MAX: usize = 16;
-/// Most of an episode that a judge is shown, counted from its end.
-const SHOWN_LEN_BYTES_MAX: usize = 24 << 10;
+/// Most of an episode that a judge is shown, counted from its end: about 250,000 tokens, and so with [`AT_ONCE_MAX`]
+/// pairs of episodes 32 MiB of questions for a group.
+const SHOWN_LEN_BYTES_MAX: usize = 1 << 20;
+/// Bytes of episodes that any service is taken to have room for.
+const SERVICE_ROOM_BYTES: usize = 24 << 10;
 /// Tokens for a number or a letter, and for the text that some models write around it.
 const ANSWER_TOKENS_MAX: u32 = 16;
 
@@ -109,10 +112,12 @@ impl JudgeSet {
         let room = self.room(model).await?;
         let mut asked = Vec::with_capacity(episodes.len());
         for episode in episodes {
-            let text = end_of(&episode.text, room);
-            let question =
-                format!("Rubric:\n{rubric}\n\nTask:\n{task}\n\nWhat the agent wrote:\n{text}\n\nYour number:");
-            asked.push(async move { Ok(self.verdict(model, &SCORE, &question).await? / 10.0) });
+            asked.push(as_much_as_fits(episode.text.len(), room, move |len| async move {
+                let text = end_of(&episode.text, len);
+                let question =
+                    format!("Rubric:\n{rubric}\n\nTask:\n{task}\n\nWhat the agent wrote:\n{text}\n\nYour number:");
+                Ok(self.verdict(model, &SCORE, &question).await? / 10.0)
+            }));
         }
         some_at_once(asked).await
     }
@@ -127,10 +132,13 @@ impl JudgeSet {
         let room = self.room(model).await? / 2;
         let mut asked = Vec::new();
         for (a, b) in comparisons(episodes.len()) {
-            let [first, second] = [a, b].map(|i| end_of(&episodes[i].text, room));
-            let question =
-                format!("Task:\n{task}\n\nA:\n{first}\n\nB:\n{second}\n\nQuestion:\n{question}\n\nYour answer:");
-            asked.push(async move { Ok((a, b, self.verdict(model, &WINNER, &question).await?)) });
+            let longest = episodes[a].text.len().max(episodes[b].text.len());
+            asked.push(as_much_as_fits(longest, room, move |len| async move {
+                let [first, second] = [a, b].map(|i| end_of(&episodes[i].text, len));
+                let question =
+                    format!("Task:\n{task}\n\nA:\n{first}\n\nB:\n{second}\n\nQuestion:\n{question}\n\nYour answer:");
+                Ok((a, b, self.verdict(model, &WINNER, &question).await?))
+            }));
         }
         let mut shares = vec![(0.0, 0.0); episodes.len()];
         for (a, b, won) in some_at_once(asked).await? {
@@ -142,12 +150,12 @@ impl JudgeSet {
         Ok(shares.into_iter().map(|(won, of)| if of > 0.0 { won / of } else { 0.0 }).collect())
     }
 
-    /// Bytes of episodes that fit into a question to `model`: half of its context at two bytes a token, which few
+    /// Bytes of episodes that surely fit into a question to `model`: half of its context at two bytes a token, which few
     /// texts need.
     async fn room(&self, model: &JudgeModel) -> Result<usize, JudgeFailure> {
-        let JudgeModel::Mesh(model) = model else { return Ok(SHOWN_LEN_BYTES_MAX) };
+        let JudgeModel::Mesh(model) = model else { return Ok(SERVICE_ROOM_BYTES) };
         let format = self.backend.chat_format(model).await.map_err(|e| JudgeFailure::NotNow(e.to_string()))?;
-        Ok(format.context_len().min(SHOWN_LEN_BYTES_MAX))
+        Ok(format.context_len().min(SERVICE_ROOM_BYTES))
     }
 
     /// The parsed answer of `model`. An answer that cannot be parsed is asked for a second time.
@@ -219,6 +227,22 @@ async fn some_at_once<T>(asked: Vec<impl Future<Output = Result<T, JudgeFailure>
     stream::iter(asked).buffered(AT_ONCE_MAX).try_collect().await
 }
 
+/// The answer to a question that shows all `len` bytes of an episode. A service does not tell its context's length, so
+/// after each failure `ask` shows a quarter less, down to the `room` that surely fits.
+async fn as_much_as_fits<T, F: Future<Output = Result<T, JudgeFailure>>>(
+    len: usize,
+    room: usize,
+    ask: impl Fn(usize) -> F,
+) -> Result<T, JudgeFailure> {
+    let mut shown = len.min(SHOWN_LEN_BYTES_MAX);
+    loop {
+        match ask(shown).await {
+            Err(JudgeFailure::Failed(_)) if shown > room => shown = room.max(shown * 3 / 4),
+            answer => return answer,
+        }
+    }
+}
+
 /// At most `len` bytes from the end of `text`.
 fn end_of(text: &str, len: usize) -> &str {
     &text[text.ceil_char_boundary(text.len().saturating_sub(len))..]
@@ -241,5 +265,18 @@ mod tests {
     #[test]
     fn of_a_long_text_the_end_is_shown() {
         assert_eq!((end_of("abc", 2), end_of("abc", 9), end_of("aéb", 2)), ("bc", "abc", "b"));
+    }
+
+    #[tokio::test]
+    async fn a_judge_reads_as_much_of_an_episode_as_it_takes() {
+        let read = async |context: usize, failure: fn(String) -> JudgeFailure| {
+            let ask = |len| async move { if len <= context { Ok(len) } else { Err(failure(String::new())) } };
+            as_much_as_fits(100_000, SERVICE_ROOM_BYTES, ask).await.ok()
+        };
+        assert_eq!(read(500_000, JudgeFailure::Failed).await, Some(100_000));
+        assert_eq!(read(60_000, JudgeFailure::Failed).await, Some(56_250));
+        assert_eq!(read(SERVICE_ROOM_BYTES, JudgeFailure::Failed).await, Some(SERVICE_ROOM_BYTES));
+        assert_eq!(read(0, JudgeFailure::Failed).await, None);
+        assert_eq!(read(60_000, JudgeFailure::NotNow).await, None, "an outage shortens nothing");
     }
 }

@@ -105,13 +105,16 @@ impl ServiceJudges {
             let body = body.map_err(|e| JudgeFailure::NotNow(format!("service {service:?}: {e}")))?;
             let body = String::from_utf8_lossy(&body);
             // A repeated question would get the same refusal, but a key may be replaced, and a busy service has time
-            // later.
-            let for_good = status.is_success() || matches!(status.as_u16(), 400 | 413 | 422);
+            // later. OpenAI answers 429 also to a question that alone exceeds the tokens of a minute.
+            let is_too_large = status.as_u16() == 429 && body.contains("too large");
+            let for_good = status.is_success() || is_too_large || matches!(status.as_u16(), 400 | 413 | 422);
             let next = if status.is_success() {
                 let value: Value = serde_json::from_str(&body).unwrap_or_default();
                 let choice = &value["choices"][0];
                 let message = choice["message"]["content"].as_str().unwrap_or_default();
                 if !message.trim().is_empty() && choice["finish_reason"] != "length" {
+                    // Only now, because a question that is too long says nothing about the form of others.
+                    self.manners().insert(key, manner);
                     return Ok(message.to_owned());
                 }
                 manner.with_thoughts()
@@ -124,7 +127,6 @@ impl ServiceJudges {
                 return Err(if for_good { JudgeFailure::Failed(why) } else { JudgeFailure::NotNow(why) });
             };
             (manner, changes) = (next, changes + 1);
-            self.manners().insert(key.clone(), next);
         }
     }
 
