@@ -14,7 +14,7 @@ suites=(simulator mesh engines cuda ecosystem packages)
 parts_of() {
   case "$1" in
     simulator) echo simulation seeds pools planted long_jobs ;;
-    mesh) echo homes internet timing large_tasks stalls home_machines shared_steps many_models forks guest ;;
+    mesh) echo homes internet timing large_tasks stalls home_machines shared_steps many_models forks guest suspension ;;
     engines) echo slow engines scaling engine_install pairs int4 images verification volunteers ;;
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments notebook comparisons exports ;;
@@ -71,6 +71,7 @@ steps_to_reward() {
     PATH="$target/release:$PATH" "$venv/bin/python" tests/learning/suite.py --model "$target/models/SmolLM2-135M-Instruct" \
       --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/steps-to-reward"
 }
+suspension() { (cd tests/python && PATH="$target/release:$PATH" python3 -m unittest -v failed_episodes.LongSuspension); }
 time_to_reward() { PATH="$target/release:$PATH" python3 tests/learning/time_to_reward.py; }
 comparisons() (
   export PYTHONPATH="$target/recipes/site-packages"

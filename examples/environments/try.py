@@ -165,7 +165,7 @@ class Node:
                 if failed >= FAILURES_MAX and not agents["ended"]:
                     sys.exit(f"all of the first {failed} episodes failed")
             if failures:
-                say(f"{failures} episodes failed and were run again")
+                say(f"{failures} episodes failed")
             if watching.returncode != 0:
                 self.fail("the job cannot be watched any more:")
         finally:

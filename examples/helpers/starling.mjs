@@ -9,8 +9,8 @@
 //
 // The program then runs an episode as a process of its own or many as a worker, whichever the node asks for. What the function
 // returns is what docs/training/agents.md calls a reward: a number, an array with one for each turn, or an object with one for each agent;
-// or { reward, metrics, end, mask }. After an exception the episode is run again, unless it had reached a limit; `Unavailable` says
-// that the environment is to blame. What it prints by `console` is kept with the episode.
+// or { reward, metrics, end, mask }. An exception after a completion counts against the model, unless it is `Unavailable`,
+// which blames the environment. What it prints by `console` is kept with the episode.
 //
 // OpenAI's and Anthropic's SDKs, and coding agents like Claude Code, find the episode's model in their environment.
 import { randomUUID } from 'node:crypto';

@@ -10,8 +10,8 @@
 
 The program then runs an episode as a process of its own or many as a worker, whichever the node asks for. `solve` returns
 what docs/training/agents.md calls a reward: a number, a list with one for each turn, or a dict with one for each agent; or a pair of
-it and a dict of metrics, which are numbers or booleans; or a `Result`. After an exception the episode is run again, unless it had
-reached a limit; `starling.Unavailable` says that the environment is to blame. What `solve` prints is kept with the episode.
+it and a dict of metrics, which are numbers or booleans; or a `Result`. An exception after a completion counts against the
+model, unless it is `starling.Unavailable`, which blames the environment. What `solve` prints is kept with the episode.
 
 `starling.run(environment=Game)` needs no `solve`: the model plays a class with `reset` and `step` (see `Environment`).
 `episode.use_tools(messages, [function])` lets the model call Python functions until it answers.

@@ -54,8 +54,13 @@ fn in_one_shape(group: &[&Rollout]) -> Vec<Reward> {
     let has_agents = scored().any(|rollout| matches!(rollout.reward, Reward::Agents(_)));
     let are_turns_known =
         scored().all(|rollout| matches!(rollout.reward, Reward::Turns(_)) || rollout.turns.len() <= 1);
+    // If a right answer earns 0 or less, the default `limit_reward` is as high, and failures would never be unlearned.
+    let has_failed = |rollout: &Rollout| rollout.end().is_failure();
+    let totals: Vec<f32> = scored().map(|rollout| rollout.reward.value()).collect();
+    let is_tie = !is_informative(&totals) && !scored().all(|rollout| has_failed(rollout));
     let reshaped = |rollout: &&Rollout| {
         let total = rollout.reward.value();
+        let total = if is_tie && has_failed(rollout) { (total - total.abs().max(1.0)).max(f32::MIN) } else { total };
         match rollout.reward {
             Reward::Agents(_) => rollout.reward.clone(),
             _ if has_agents => Reward::Agents(rollout.turns.iter().map(|turn| (turn.agent.clone(), total)).collect()),

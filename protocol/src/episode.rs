@@ -7,6 +7,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 /// How an episode ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, JsonSchema)]
@@ -16,7 +17,8 @@ pub enum EpisodeEnd {
     Done,
     /// The agent wanted more turns than the episode may have.
     MaxTurns,
-    /// The episode used up the tokens that it may sample or store.
+    /// The episode used up the tokens that it may sample or store, or its agent failed at a completion that
+    /// `sampling.max_tokens` cut off.
     MaxTokens,
     /// The conversation outgrew the model's context.
     Context,
@@ -24,9 +26,9 @@ pub enum EpisodeEnd {
     Truncated,
     /// The first prompt did not fit into the model's context, which is not the model's fault.
     PromptTooLong,
-    /// The agent ran out of time. Such an episode has no rollout, and is retried.
+    /// The agent ran out of time after a completion.
     Timeout,
-    /// The agent failed for another reason than a limit. Such an episode has no rollout, and is retried.
+    /// The agent failed after a completion, without having reached a limit.
     Error,
     /// An end that only newer releases know.
     #[serde(other)]
@@ -47,12 +49,15 @@ impl EpisodeEnd {
     ];
 
     /// Whether the policy ran into a limit. Such an episode trains even if its agent gives no reward.
-    ///
-    /// A truncated completion is no such limit: some agents truncate every completion on purpose, and their crashes must
-    /// stay visible.
     #[must_use]
     pub fn is_limit(self) -> bool {
         matches!(self, Self::MaxTurns | Self::MaxTokens | Self::Context)
+    }
+
+    /// Whether the agent crashed or hung at what the policy did. Such an episode trains as one at a limit does.
+    #[must_use]
+    pub fn is_failure(self) -> bool {
+        matches!(self, Self::Timeout | Self::Error)
     }
 
     /// The end with this name, if it is one that an agent may report.
@@ -121,43 +126,33 @@ pub struct EpisodeOutcome {
     pub masked: bool,
     /// The end, if the agent knows it better than the gateway, as when its environment has a turn limit of its own.
     pub end: Option<EpisodeEnd>,
+    /// See [`Rollout::cause`].
+    pub cause: String,
+    /// See [`Rollout::metric_weights`].
+    pub metric_weights: BTreeMap<String, f32>,
 }
 
 impl EpisodeOutcome {
     /// The outcome of an agent that gave no reward.
-    pub const UNSCORED: Self = Self { reward: Reward::Episode(0.0), unscored: true, masked: false, end: None };
+    pub const UNSCORED: Self = Self {
+        reward: Reward::Episode(0.0),
+        unscored: true,
+        masked: false,
+        end: None,
+        cause: String::new(),
+        metric_weights: BTreeMap::new(),
+    };
+
+    /// The outcome of an agent that failed for this `cause`.
+    #[must_use]
+    pub fn failed(end: EpisodeEnd, cause: String) -> Self {
+        Self { end: Some(end), cause, ..Self::UNSCORED }
+    }
 }
 
 impl<R: Into<Reward>> From<R> for EpisodeOutcome {
     fn from(reward: R) -> Self {
-        Self { reward: reward.into(), unscored: false, masked: false, end: None }
-    }
-}
-
-/// Why an agent gave no reward for an episode that is retried.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub enum AgentFailure {
-    /// The agent crashed or reported an error. Clients of release 0.4.0 report every failure as this.
-    #[default]
-    Error,
-    /// The agent ran out of time.
-    Timeout,
-    /// The model cannot be the cause: the agent never got a completion, or the mesh failed its last call.
-    Infrastructure,
-    /// A failure that only newer releases know.
-    #[serde(other)]
-    Newer,
-}
-
-impl AgentFailure {
-    /// The end as which the failure counts against the model, if it does.
-    #[must_use]
-    pub fn end(self) -> Option<EpisodeEnd> {
-        match self {
-            Self::Error => Some(EpisodeEnd::Error),
-            Self::Timeout => Some(EpisodeEnd::Timeout),
-            Self::Infrastructure | Self::Newer => None,
-        }
+        Self { reward: reward.into(), unscored: false, ..Self::UNSCORED }
     }
 }
 
@@ -168,6 +163,17 @@ pub struct EpisodeBudget {
     pub max_turns: Option<u32>,
     /// The most sampled tokens in all of these completions together.
     pub max_tokens: Option<u32>,
+    /// The seconds that an agent has for an episode on every client, without its waits for the model.
+    #[serde(default)]
+    pub time_limit_s: Option<u32>,
+}
+
+impl EpisodeBudget {
+    /// [`EpisodeBudget::time_limit_s`] as a duration.
+    #[must_use]
+    pub fn time_limit(self) -> Option<Duration> {
+        self.time_limit_s.map(|seconds| Duration::from_secs(seconds.into()))
+    }
 }
 
 /// The table `[episode]` of a job.
@@ -175,7 +181,7 @@ pub struct EpisodeBudget {
 pub struct EpisodeSpec {
     /// The limits of each episode.
     pub budget: EpisodeBudget,
-    /// The reward of an episode that reached a limit and got no reward from its agent. If it is null, the lower of 0 and
+    /// The reward of an episode whose agent failed, or gave none at a limit. If it is null, the lower of 0 and
     /// the lowest reward of its group, or in an evaluation the lowest that the task set has had so far.
     pub limit_reward: Option<f32>,
     /// The ends whose episodes get no gradient. Their rewards still count in means and baselines.
@@ -200,6 +206,7 @@ impl EpisodeSpec {
             need((1..=TURNS_MAX).contains(&(turns as usize)), "episode.max_turns", "1 to 4096", turns)?;
         }
         need(self.budget.max_tokens != Some(0), "episode.max_tokens", "at least 1", 0)?;
+        need(self.budget.time_limit_s != Some(0), "episode.time_limit_s", "at least 1", 0)?;
         if let Some(reward) = self.limit_reward {
             need(reward.is_finite(), "episode.limit_reward", "a finite number", reward)?;
         }

@@ -13,6 +13,7 @@ pub use receipt::{Draw, MOVES_MAX, MaskedLogprobs, Receipt, Sampled, SignedPart,
 pub use timelines::Timelines;
 
 use crate::assignment::{Assignment, Lease, Purpose};
+use crate::cause::Cause;
 use crate::codec::{DecodeError, bare, decode, encode};
 use crate::collection::{CALLERS_SET, no_task};
 use crate::episode::EpisodeEnd;
@@ -43,6 +44,8 @@ const ENVELOPE_VERSION_BARE: u16 = 3;
 pub const ROLLOUT_LEN_BYTES_MAX: usize = 4 << 20;
 /// Longest end of an agent's output that a rollout keeps.
 pub const OUTPUT_LEN_BYTES_MAX: usize = 16 << 10;
+/// Longest cause of a failure that a rollout keeps.
+pub const CAUSE_LEN_BYTES_MAX: usize = 4 << 10;
 /// Most timelines in an episode.
 pub const TIMELINES_MAX: usize = 256;
 /// Most model calls in an episode. Their part of an envelope: 4096 × about 240 bytes < 1 MiB.
@@ -200,7 +203,7 @@ pub struct Rollout {
     #[serde(default)]
     pub unscored: bool,
     /// How the episode ended; null from a gateway of release 0.4.0 or older. An unscored episode that ended at a limit
-    /// gets the job's `limit_reward`.
+    /// or in a failure gets the job's `limit_reward`.
     #[serde(default)]
     pub end: Option<EpisodeEnd>,
     /// Whether its tokens get no gradient. Its reward still counts in means and in the baseline of its group.
@@ -217,6 +220,12 @@ pub struct Rollout {
     #[serde(default, with = "serde_bytes")]
     #[schemars(with = "Vec<u8>")]
     pub message_log: Vec<u8>,
+    /// Why its agent failed, in at most 4 KiB; empty if it did not.
+    #[serde(default)]
+    pub cause: String,
+    /// The weight of each of the `metrics` in means over episodes, if it is not 1.
+    #[serde(default)]
+    pub metric_weights: BTreeMap<String, f32>,
 }
 
 /// Why a rollout is refused. Permanent; the gateway that sealed it is at fault.
@@ -423,10 +432,17 @@ impl Rollout {
         self.end.unwrap_or(if is_truncated { EpisodeEnd::Truncated } else { EpisodeEnd::Done })
     }
 
-    /// Whether the policy ran into a limit and the agent gave no reward.
+    /// Whether the policy ran into a limit or made its agent fail, and got no reward.
     #[must_use]
     pub fn needs_limit_reward(&self) -> bool {
-        self.unscored && self.end.is_some_and(EpisodeEnd::is_limit)
+        self.unscored && self.end.is_some_and(|end| end.is_limit() || end.is_failure())
+    }
+
+    /// Why its agent crashed or hung, if it did, also at a limit.
+    #[must_use]
+    pub fn failure(&self) -> Option<Cause> {
+        (self.end().is_failure() || !self.cause.is_empty())
+            .then(|| Cause { reason: self.cause.clone(), stderr: self.output.clone() })
     }
 
     /// The versions of the tokens that may train. Under a grammar the leader's replay decides that, and not the loss mask.
@@ -478,6 +494,8 @@ impl Rollout {
             grammars: Vec::new(),
             excluded_calls: ExcludedCalls::default(),
             message_log: Vec::new(),
+            cause: String::new(),
+            metric_weights: BTreeMap::new(),
             lease: assignment.signature.clone(),
         }
     }

@@ -378,10 +378,14 @@ pub struct EvalScore {
     pub pass_all: BTreeMap<u32, f64>,
     /// The standard error of `mean`, over the tasks' means.
     pub stderr: Option<f64>,
-    /// The reward that an episode got if it reached a limit and its agent gave none.
+    /// The reward that an episode got if its agent failed, or gave none at a limit.
     pub limit_reward: Option<f32>,
     /// Half the width of the 95 % interval of `greedy_mean`.
     pub greedy_ci95: Option<f64>,
+    /// The mean by which versions are compared, in which each unscored episode has `limit_reward`. It is that of the greedy
+    /// episodes if there are no others, and null in evaluations of releases up to 0.6.0.
+    #[serde(default)]
+    pub mean_with_unscored: Option<f64>,
 }
 
 impl EvalScore {

@@ -96,6 +96,8 @@ fn episode() -> Rollout {
         grammars: Vec::new(),
         excluded_calls: Default::default(),
         message_log: Vec::new(),
+        cause: String::new(),
+        metric_weights: Default::default(),
         lease: None,
     };
     rollout.lease = Some(lease(&rollout, LEADER));

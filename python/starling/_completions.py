@@ -36,12 +36,10 @@ class Completion:
 class Conversation:
     """Requests the completions that follow one prompt, and collects their tokens."""
 
-    def __init__(self, node: Node, episode: Episode, notices: Notices, prompt: list[Any], **fields: Any) -> None:
+    def __init__(self, node: Node, episode: Episode, prompt: list[Any], **fields: Any) -> None:
         self._node = node
         self._episode = episode
-        self._notices = notices
         self._fields = fields
-        self._given_prompt = prompt
         self._images = _images.of_task(episode.task)
         self._tokens: list[int] = []
         # The tokens after the prompt, with those of tool results.
@@ -59,13 +57,9 @@ class Conversation:
         except Refused as error:
             if added or error.status not in (400, 413):
                 raise
-            # Released scripts train text-only models on datasets that have images too.
-            if not self._images or error.code != "unsupported_parameter" or _images.has_parts(self._given_prompt):
-                raise BadPrompt(str(error)) from None
-            self._notices.add(f"the model gets the prompts without their images: {error}", "no images")
-            self._images = []
-            self.prompt = self._given_prompt
-            return self.chat(added)
+            if self._images and error.code == "unsupported_parameter":
+                raise BadPrompt(f"the model cannot take the images in the column `{_images.column_of(self._episode.task)}`: {error}") from None
+            raise BadPrompt(str(error)) from None
         (choice,) = response["choices"]
         tokens = response["prompt_token_ids"] + choice["token_ids"]
         continues = added and tokens[: len(self._tokens)] == self._tokens
@@ -87,11 +81,13 @@ def complete(node: Node, episode: Episode, notices: Notices) -> Completion:
 
     prompt = episode.task.get("prompt")
     if isinstance(prompt, list):
-        conversation = Conversation(node, episode, notices, prompt)
+        conversation = Conversation(node, episode, prompt)
         conversation.chat([])
         return Completion([{"role": "assistant", "content": text_of(conversation.ids)}], conversation.ids, conversation.prompt)
     if not isinstance(prompt, str):
         raise BadPrompt(f"expected a column `prompt` with a text or a list of messages, got {prompt!r:.80} among {list(episode.task)}")
+    if _images.of_task(episode.task):
+        raise BadPrompt(f"with images in the column `{_images.column_of(episode.task)}`, expected a list of messages as `prompt`, got a text")
     fields = dict(episode.request_fields)
     if fields.pop("chat_template_kwargs", None):
         notices.add("`chat_template_kwargs` has no effect on a prompt that is a text, which gets no chat template")

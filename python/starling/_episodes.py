@@ -15,19 +15,38 @@ from ._agent import Episode, ModelError, Unavailable, _result_fields
 from ._calls import Caller, Calls
 from ._errors import EpisodeError, Error, Notices, without_numbers
 from ._failures import FailurePolicy
-from ._leases import ABORT_TIME_MAX_S, Worker, abort_orphans
+from ._leases import ABORT_TIME_MAX_S, Worker
 from ._node import PATIENCE_S, Node, Refused
-from ._solver import AgentSolver, Solver
+from ._solver import AgentSolver, Solver, WeightedResult
 
 Lease = dict[str, Any]
 
 _ASK_EVERY_S = 0.05
-_ORPHANS_EVERY_S = 2
 _WATCH_EVERY_S = 1
 # The node drops an episode after 15 minutes without a sign of life, and a tool call may take longer.
 _KEEP_ALIVE_EVERY_S = 60
 _PAUSE_AFTER_FAILURE_S = 0.2
+# If the watchdog is this late, the process or its node was suspended.
+_GAP_MAX_S = 3
 _TRANSIENT_STATUSES = (408, 429, 502, 503, 504)
+
+
+@dataclasses.dataclass(frozen=True)
+class _Moment:
+    """The monotonic clock stands still while some systems sleep, and the calendar's does not."""
+
+    monotonic: float
+    calendar: float
+    cpu: float
+
+    @staticmethod
+    def now() -> _Moment:
+        return _Moment(time.monotonic(), time.time(), time.process_time())
+
+    def idle_s(self) -> float:
+        """The time since then without this process's own work, which may keep other threads from running too."""
+        now = _Moment.now()
+        return max(now.monotonic - self.monotonic, now.calendar - self.calendar) - (now.cpu - self.cpu)
 
 
 @dataclasses.dataclass(eq=False)
@@ -36,9 +55,12 @@ class _Attempt:
 
     leases: list[Lease]
     calls: Calls
+    limit_s: float
     begun: float = dataclasses.field(default_factory=time.monotonic)
-    # The time that counts towards `episode_timeout`.
+    # The time that counts towards `limit_s`.
     used_s: float = 0
+    # A suspension breaks connections and sets off timeouts, so a failure after it is retried.
+    was_suspended: bool = False
     # Whoever takes this lock decides how the attempt ends: its own thread, or the watchdog. It is never released.
     decided: threading.Lock = dataclasses.field(default_factory=threading.Lock)
 
@@ -51,6 +73,7 @@ class Episodes:
         self._node, self._job, self._solver, self._caller, self._policy = node, entry["job"], solver, caller, policy
         self._straggler_timeout_s = entry.get("straggler_timeout_s") or math.inf
         self._longest_s = 0.0
+        self._watched = _Moment.now()
         self._worker = Worker(node)
         self._open: set[_Attempt] = set()
         self._ended = threading.Condition()
@@ -100,14 +123,10 @@ class Episodes:
 
     def _lease(self) -> None:
         request = {"job": self._job, "agent": "python", "worker": self._worker.name, "group": self._solver.takes_groups}
-        orphans_due = 0.0
         while not self._closed.is_set() and self.failure is None:
             with self._ended:
                 if not self._ended.wait_for(self._has_room, _ASK_EVERY_S) or self.failure is not None:
                     continue
-            if time.monotonic() >= orphans_due:
-                abort_orphans(self._node)
-                orphans_due = time.monotonic() + _ORPHANS_EVERY_S
             try:
                 first = self._node.request("/v1/episodes", request)
             except Refused as error:
@@ -118,10 +137,10 @@ class Episodes:
                 continue
             leases = [first, *({**first, **own} for own in first.get("rest_of_group", ()))]
             if self._closed.is_set():
-                for lease in leases:
-                    self._abort(lease, "its Python process stopped running episodes")
+                self._abort_all(leases, "its Python process stopped running episodes")
                 return
-            attempt = _Attempt(leases, Calls(self._caller, self._policy.timeout is not None))
+            limit_s = min(self._policy.timeout or math.inf, first["time_limit_s"] or math.inf)
+            attempt = _Attempt(leases, Calls(self._caller, limit_s < math.inf), limit_s)
             with self._ended:
                 self._open.add(attempt)
             self._spawn("episode", self._run, attempt)
@@ -135,23 +154,30 @@ class Episodes:
 
     def _watch(self) -> None:
         """Abandons the attempts whose episodes the node has revoked, and those that are out of time."""
-        timeout = self._policy.timeout or math.inf
-        interval = min(_WATCH_EVERY_S, timeout / 10)
-        while not self._closed.wait(interval):
+        while True:
+            interval = min([_WATCH_EVERY_S, *(attempt.limit_s / 10 for attempt in self._attempts())])
+            if self._closed.wait(interval):
+                return
+            self._note_suspension()
+            self._watched = _Moment.now()
             attempts = [attempt for attempt in self._attempts() if time.monotonic() - attempt.begun >= interval]
             try:
                 listed = self._node.request(f"/v1/episodes?worker={self._worker.name}")["data"] if attempts else []
             except Refused:
                 continue
-            # A node of release 0.5.0 lists all its episodes, and has no `awaits_model`.
-            waits = {it["episode"]: it.get("awaits_model", it["in_flight"] > 0) for it in listed if it["state"] == "open"}
+            waits = {it["episode"]: it["awaits_model"] for it in listed if it["state"] == "open"}
             for attempt in attempts:
                 own_waits = [waits[lease["episode"]] for lease in attempt.leases if lease["episode"] in waits]
                 # Counting intervals also leaves out the time in which this process was suspended.
                 if attempt.calls.active_threads > sum(own_waits):
                     attempt.used_s += interval
-                if (not own_waits or attempt.used_s >= timeout) and attempt.decided.acquire(blocking=False):
+                if (not own_waits or attempt.used_s >= attempt.limit_s) and attempt.decided.acquire(blocking=False):
                     self._spawn("abandon", self._time_out if own_waits else self._drop_revoked, attempt)
+
+    def _note_suspension(self) -> None:
+        if self._watched.idle_s() > _WATCH_EVERY_S + _GAP_MAX_S:
+            for attempt in self._attempts():
+                attempt.was_suspended = True
 
     def _drop_revoked(self, attempt: _Attempt) -> None:
         if not self._closed.is_set():
@@ -160,70 +186,90 @@ class Episodes:
         self._release(attempt)
 
     def _time_out(self, attempt: _Attempt) -> None:
-        cause = f"it exceeded `episode_timeout` of {self._policy.timeout} s"
-        ends = [self._abort(lease, cause, isinstance(self._solver, AgentSolver), "timeout") for lease in attempt.leases]
-        if ends[0] is None:
-            self._policy.note_timeout()
-            self._counted.add(f"{_task(attempt.leases)} is retried: {cause}", cause)
+        leases, of_job = attempt.leases, attempt.leases[0]["time_limit_s"]
+        cause = f"it exceeded `{'episode.time_limit_s' if attempt.limit_s == of_job else 'episode_timeout'}` of {attempt.limit_s} s"
+        self._policy.note_timeout()
+        self._note_suspension()
+        if attempt.was_suspended:
+            self._retry(leases, f"{cause} after a suspension")
+        elif of_job is not None and attempt.limit_s < of_job:
+            self._retry(leases, f"{cause}, which is shorter than the job's `episode.time_limit_s`", fault="client")
         else:
-            self._tell_limit(ends[0], _task(attempt.leases), cause, "timeout")
+            self._count(leases, [self._open_state(lease) for lease in leases], "timeout", cause)
         self._release(attempt)
 
     def _run(self, attempt: _Attempt) -> None:
         leases, failure = attempt.leases, None
         try:
             results = self._solver.solve(self._node, attempt.calls, [_episode(lease) for lease in leases])
-            requests = list(zip(leases, map(_end_request, leases, results)))
+            requests = list(zip(leases, map(_end_request, results)))
         except BaseException as error:  # Even `sys.exit` in an agent has to reach the caller.
             failure = error
         if not attempt.decided.acquire(blocking=False):
             return
         if failure is not None:
-            self._fail(leases, failure)
-        elif all(attempt.calls.each(lambda pair: self._end(*pair), requests)):
+            self._fail(attempt, leases, failure)
+        elif all(attempt.calls.each(lambda pair: self._end(attempt, *pair), requests)):
             self._policy.note_success()
             self._longest_s = max(self._longest_s, attempt.used_s)
         self._release(attempt)
 
-    def _end(self, lease: Lease, body: Any) -> bool:
+    def _end(self, attempt: _Attempt, lease: Lease, body: Any) -> bool:
         try:
             self._node.insist(f"/v1/episodes/{lease['episode']}/end", body, lease["api_key"])
         except Refused as error:
-            self._fail([lease], error)
+            self._fail(attempt, [lease], error)
             return False
         return True
 
-    def _fail(self, leases: list[Lease], error: BaseException) -> None:
+    def _fail(self, attempt: _Attempt, leases: list[Lease], error: BaseException) -> None:
         """Retries what the environment or the mesh is to blame for, goes on after a limit, and stops at the user's own mistakes."""
         if self._closed.is_set():
             return
+        self._note_suspension()
         if isinstance(error, Unavailable):
-            # With this beginning the leader's status shows the cause.
-            cause = f"environment unavailable: {error}"
-        else:
-            cause = str(error) if isinstance(error, Error) else f"the agent raised {type(error).__name__}: {error}"
+            return self._retry(leases, f"environment unavailable: {error}", fault="environment")
+        cause = str(error) if isinstance(error, Error) else f"the agent raised {type(error).__name__}: {error}"
         first, task = leases[0], _task(leases)
         states = [self._open_state(lease) for lease in leases]
+        if not all(states):
+            return self._abort_all(leases, cause)
         # An invalid reward is an `Error`, and `sys.exit` is no `Exception`. A limit excuses neither.
         agent_raised = isinstance(self._solver, AgentSolver) and isinstance(error, Exception) and not isinstance(error, Error)
-        is_transient = _is_transient(error, agent_raised and states[0].get("last_call_failed", False))
-        is_counted = self._policy.error_rate_max > 0 and isinstance(error, Exception) and all(states) and not is_transient
-        ends = [self._abort(lease, cause, agent_raised and not is_transient, "error" if is_counted else None) for lease in leases]
-        if not all(states):
-            return
-        if ends[0] is not None:
-            self._tell_limit(ends[0], task, cause, type(error).__name__)
-        elif is_transient or (is_counted and self._policy.note_error()):
-            if not (is_transient and self._is_model_loading()):
-                (self._retries if is_transient else self._counted).add(f"{task} is retried: {cause}", without_numbers(cause))
-            self._closed.wait(_PAUSE_AFTER_FAILURE_S)
+        is_tolerated = self._policy.error_rate_max > 0 and isinstance(error, Exception)
+        if _is_transient(error, agent_raised and states[0]["last_call_failed"]) or (attempt.was_suspended and isinstance(error, Exception)):
+            self._retry(leases, cause)
+        elif agent_raised and states[0]["limit"]:
+            if end := self._end_as_failed(first, cause, agent_failed=True):
+                self._tell_limit(end, task, cause, type(error).__name__)
+        elif is_tolerated and self._policy.note_error():
+            self._count(leases, states, "error", cause)
         else:
+            self._abort_all(leases, cause)
             message = f"{task}: {cause}\nThe task is {first['task']!r:.300}"
-            if is_counted:
+            if is_tolerated:
                 message += f"\nThe last {self._policy.window} attempts exceed `max_error_rate` of {self._policy.error_rate_max}."
             failure = EpisodeError(message, first["task_id"])
             failure.__cause__ = error.__cause__ if isinstance(error, Error) else error
             self.failure = self.failure or failure
+
+    def _retry(self, leases: list[Lease], cause: str, **fields: str) -> None:
+        self._abort_all(leases, cause, **fields)
+        if not self._is_model_loading():
+            self._retries.add(f"{_task(leases)} is retried: {cause}", without_numbers(cause))
+        self._closed.wait(_PAUSE_AFTER_FAILURE_S)
+
+    def _count(self, leases: list[Lease], states: list[dict[str, Any]], end: str, cause: str) -> None:
+        """Counts a failure against the model, unless it cannot have caused that of every episode."""
+        excused = [lease for lease, state in zip(leases, states) if not state.get("may_blame_model")]
+        # The node ends the others, and reports these to the leader.
+        ends = [self._end_as_failed(lease, cause, end=end) for lease in excused or leases]
+        if all(ends):
+            self._counted.add(f"{_task(leases)} has failed, and gets `episode.limit_reward`: {cause}", without_numbers(cause))
+            return
+        self._abort_all(leases, cause)
+        self._counted.add(f"{_task(leases)} is retried: {cause}", f"retried {without_numbers(cause)}")
+        self._closed.wait(_PAUSE_AFTER_FAILURE_S)
 
     def _tell_limit(self, end: str, task: str, cause: str, kind: str) -> None:
         if end == "prompt_too_long":
@@ -244,40 +290,31 @@ class Episodes:
             return next((it for it in self._node.request("/v1/episodes", key=lease["api_key"])["data"] if it["state"] == "open"), {})
         return {}
 
-    def _abort(self, lease: Lease, cause: str, agent_failed: bool = False, counted_as: str | None = None) -> str | None:
-        """Gives the episode back. If its agent failed after a limit, the node ends it instead, and this returns that end."""
-        path = f"/v1/episodes/{lease['episode']}/abort"
-        body = {"cause": cause, **({"end": counted_as} if counted_as else {})}
-        try:
-            if agent_failed and _node_records_ends(lease):
-                # The node may have to replicate a rollout first.
-                return self._node.insist(path, {**body, "agent_failed": True}, lease["api_key"]).get("end")
-            # The node reports a counted failure to the leader first, and would keep the episode if this request ended early.
-            self._node.request(path, body, lease["api_key"], PATIENCE_S if counted_as else ABORT_TIME_MAX_S)
-        except Refused as error:
-            # A node of release 0.5.0 refuses the field `end`.
-            if counted_as and error.status == 400:
-                return self._abort(lease, cause, agent_failed)
+    def _end_as_failed(self, lease: Lease, cause: str, **fields: Any) -> str | None:
+        """Returns the end with which the episode counts, or `None` if the node has given it back."""
+        with contextlib.suppress(Refused):
+            # The node may have to replicate a rollout first.
+            return self._node.insist(f"/v1/episodes/{lease['episode']}/abort", {"cause": cause, **fields}, lease["api_key"]).get("end")
+        self._abort_all([lease], cause)
         return None
+
+    def _abort_all(self, leases: list[Lease], cause: str, **fields: str) -> None:
+        for lease in leases:
+            # The node reports a fault to the leader first, and would keep the episode if this request ended early.
+            timeout_s = PATIENCE_S if fields else ABORT_TIME_MAX_S
+            with contextlib.suppress(Refused):
+                self._node.request(f"/v1/episodes/{lease['episode']}/abort", {"cause": cause, **fields}, lease["api_key"], timeout_s)
 
 
 def _is_transient(error: BaseException, last_call_failed: bool) -> bool:
-    # A node of release 0.5.0 refuses the calls of such an episode at once, but lists it as open for a moment longer.
-    if getattr(error, "code", None) == "lease_lost":
-        return True
     if isinstance(error, (ModelError, Refused)):
         return error.status in _TRANSIENT_STATUSES
     # Each SDK has its own exceptions, so the node's word counts, unless the SDK says that the request was wrong.
-    return isinstance(error, Unavailable) or (last_call_failed and getattr(error, "status_code", None) in (None, *_TRANSIENT_STATUSES))
+    return last_call_failed and getattr(error, "status_code", None) in (None, *_TRANSIENT_STATUSES)
 
 
 def _task(leases: list[Lease]) -> str:
     return f"task {leases[0]['task_id']} of the set {leases[0]['task_set']}"
-
-
-def _node_records_ends(lease: Lease) -> bool:
-    """A node of release 0.4.0 refuses the fields `end` and `agent_failed`."""
-    return "environment_seed" in lease
 
 
 def _episode(lease: Lease) -> Episode:
@@ -289,17 +326,17 @@ def _episode(lease: Lease) -> Episode:
         seed=lease["seed"],
         set=lease["task_set"],
         purpose="train" if lease["purpose"] == "train" else "eval",
-        environment_seed=lease.get("environment_seed"),
+        environment_seed=lease["environment_seed"],
     )
 
 
-def _end_request(lease: Lease, result: Any) -> Any:
+def _end_request(result: Any) -> Any:
     try:
         body = _result_fields(result)
         if not isinstance(body["reward"], (list, dict)):
             body["reward"] = float(body["reward"])
-        if not _node_records_ends(lease):
-            body.pop("end", None)
+        if isinstance(result, WeightedResult):
+            body["metric_weights"] = result.metric_weights
         # NumPy's numbers are none for JSON.
         return json.loads(json.dumps(body, default=float, allow_nan=False))
     except (TypeError, ValueError):

@@ -10,7 +10,7 @@ _WINDOW_MIN = 100
 
 
 class FailurePolicy:
-    """The arguments `episode_timeout` and `max_error_rate`, and the counts of what they have caused to be retried."""
+    """The arguments `episode_timeout` and `max_error_rate`, and the counts of the failures that they have let pass."""
 
     def __init__(self, timeout: float | None = None, error_rate_max: float = 0) -> None:
         if timeout is not None and not (isinstance(timeout, (int, float)) and timeout > 0):
@@ -36,7 +36,7 @@ class FailurePolicy:
             self.retries["timeout"] += 1
 
     def note_error(self) -> bool:
-        """Returns whether errors are still rare enough for this one to be retried."""
+        """Returns whether errors are still rare enough for the script to go on."""
         with self._lock:
             self._attempts += 1
             self._errors.append(self._attempts)

@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 _PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
-_ENDINGS = (".png", ".jpg", ".jpeg", ".webp")
 # Pillow calls the JPEG files of many cameras MPO.
 _FORMATS = ("PNG", "JPEG", "MPO", "WEBP")
 _LEN_BYTES_MAX = 16 << 20
@@ -110,18 +109,17 @@ def _is_image(value: Any) -> bool:
     return isinstance(value, dict) and isinstance(value.get("bytes"), str)
 
 
-def _columns(task: Mapping[str, Any]) -> list[list[Any]]:
-    return [value if isinstance(value, list) else [value] for name in ("images", "image") if (value := task.get(name))]
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def column_of(task: Mapping[str, Any]) -> str | None:
+    """The column that has the task's images."""
+    return next((name for name in ("images", "image") if task.get(name) and _is_image(_listed(task[name])[0])), None)
 
 
 def of_task(task: Mapping[str, Any]) -> list[Any]:
-    return next((column for column in _columns(task) if _is_image(column[0])), [])
-
-
-def names_files(task: Mapping[str, Any]) -> bool:
-    """Whether its column has paths or URLs in place of images."""
-    names = (first.get("path") if isinstance(first, dict) else first for first, *_ in _columns(task) if not _is_image(first))
-    return any(isinstance(name, str) and Path(name).suffix.lower() in _ENDINGS for name in names)
+    return _listed(task[name]) if (name := column_of(task)) else []
 
 
 def placed(prompt: list[Any], images: list[Any]) -> list[Any]:

@@ -103,7 +103,7 @@ class Job:
                 if progress is not None:
                     progress.close(0 if entry["end"] is None else entry["steps"])
             if any(self.retries.values()):
-                notify("retries so far: {error} after an error, and {timeout} after a timeout".format(**self.retries))
+                notify("failures so far: {error} with an error, and {timeout} with a timeout".format(**self.retries))
             if entry["end"] is None and not self._is_stopped:
                 notify(f"job {self.name} is not over. {how_to_go_on(self._node, entry)}")
 
@@ -121,7 +121,7 @@ class Job:
 
     @property
     def retries(self) -> dict[str, int]:
-        """How often this object has retried an episode or a group after an `"error"`, and after a `"timeout"`."""
+        """How often this object has gone on after an `"error"` of an episode or a group, and after a `"timeout"`."""
         return dict(self._policy.retries)
 
     @property

@@ -96,7 +96,7 @@ class Loop:
         if agent is None:
             if reward is None:
                 return None
-            return Rewards(reward, self.reward_weights, self.concurrency, fields, tool_use, self.max_error_rate > 0)
+            return Rewards(reward, self.reward_weights, self.concurrency, fields, tool_use)
         if reward is not None or self.reward_weights is not None:
             raise TypeError("expected either `agent` or `reward` with its weights, got both")
         if not callable(agent):

@@ -17,7 +17,7 @@ class Step:
     reward: float
     metrics: dict[str, float] = dataclasses.field(repr=False)
     ends: dict[str, int] = dataclasses.field(default_factory=dict)
-    """The number of episodes with each end. Those with `error` and `timeout` were retried, and are not a part of `reward`."""
+    """The number of episodes with each end."""
     unscored: int = 0
     """The number of episodes that got no reward."""
 
@@ -34,7 +34,7 @@ class Evaluation:
     reward: float
     metrics: dict[str, float] = dataclasses.field(repr=False)
     ends: dict[str, int] = dataclasses.field(default_factory=dict)
-    """The number of episodes with each end. Those with `error` and `timeout` were retried, and are not a part of `reward`."""
+    """The number of episodes with each end."""
     unscored: int = 0
     """The number of episodes that got no reward."""
 

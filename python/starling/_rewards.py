@@ -22,7 +22,7 @@ from ._calls import Calls
 from ._completions import BadPrompt, Completion, complete
 from ._errors import EpisodeError, Notices
 from ._node import Node
-from ._solver import CALLS_DEFAULT, EXAMPLES_MAX, Example, RequestFields, task_name
+from ._solver import CALLS_DEFAULT, EXAMPLES_MAX, Example, RequestFields, WeightedResult, task_name
 from ._tool_use import ToolUse, call_of_user
 
 RewardFunction = Callable[..., Any]
@@ -36,8 +36,6 @@ class _Function:
     name: str
     call: RewardFunction
     weight: float
-    # Unknown until its first call with a group. Release 0.3.0 documented lists of one element.
-    takes_groups: bool | None = None
 
 
 @dataclasses.dataclass(frozen=True)
@@ -56,21 +54,18 @@ class Rewards:
         concurrency: int | None,
         fields: RequestFields,
         tool_use: ToolUse | None = None,
-        retries_errors: bool = False,
     ) -> None:
         listed = list(functions) if isinstance(functions, (list, tuple)) else [functions]
         weights = [1.0] * len(listed) if weights is None else weights
         if len(weights) != len(listed):
             raise ValueError(f"reward_weights: expected one for each of {len(listed)} reward functions, got {len(weights)}")
         self._functions: list[_Function] = []
-        # An exception that is to be retried must not pass for a sign that the function takes no groups.
-        takes_groups = True if retries_errors else None
         for index, (function, weight) in enumerate(zip(listed, weights)):
             if not callable(function):
                 raise TypeError(f"reward: expected a function or a list of functions, got {function!r:.80}")
             name = name_of(function)
             is_taken = any(other.name == name for other in self._functions)
-            self._functions.append(_Function(f"{name}_{index}" if is_taken else name, function, weight, takes_groups))
+            self._functions.append(_Function(f"{name}_{index}" if is_taken else name, function, weight))
         self._tool_use = tool_use
         self._rewarding_classes = tool_use.rewarding_classes() if tool_use else []
         # The part of transformers' `TrainerState` that schedules of rewards read.
@@ -120,8 +115,6 @@ class Rewards:
                 return complete(node, episode, self._notices)
 
         first = episodes[0]
-        if _images.names_files(first.task):
-            self._notices.add("paths and URLs in the columns `image` and `images` are not opened: give the rows PIL images")
         try:
             # If one episode fails, the others must give their environments back before the next group makes new ones.
             completions = calls.each(sample, episodes, waits_for_all=self._has_environments)
@@ -132,10 +125,7 @@ class Rewards:
             self.examples.append(Example(completions[0].prompt, completions[0].value, None))
             return [_with_tool_run(Result(0.0), completion) for completion in completions]
         if len(episodes) == 1 and first.purpose == "train":
-            self._notices.add(
-                "reward functions are called with one completion at a time, because this node has no invitation, or the job's "
-                "leader runs release 0.3.0, which also counts None as 0"
-            )
+            self._notices.add("reward functions are called with one completion at a time, because this node has no invitation")
         task = first.task
         if isinstance(completions[0].prompt, list) and _images.has_parts(completions[0].prompt):
             task = _images.decoded(task)
@@ -147,7 +137,7 @@ class Rewards:
             functions.append(_Function(kind.__name__, kind.get_reward, 1.0))
             by_function.append(calls.each(functools.partial(_environment_score, calls), completions))
         results = [
-            self._with_logged(_with_tool_run(self._result(first, functions, scores), completion), scores)
+            self._with_logged(_with_tool_run(self._result(first, functions, scores), completion), scores, len(completions))
             for completion, scores in zip(completions, zip(*by_function))
         ]
         self.examples.append(Example(completions[0].prompt, completions[0].value, results[0].reward))
@@ -163,8 +153,8 @@ class Rewards:
         # None is the functions' choice, so the job's `limit_reward` must not replace it.
         return Result(None, metrics, end="done")
 
-    def _with_logged(self, result: Result, scores: Sequence[_Score]) -> Result:
-        """Adds the mean of the values that any function has logged under a name."""
+    def _with_logged(self, result: Result, scores: Sequence[_Score], group_size: int) -> Result:
+        """Adds the mean of the values that any function has logged under a name, and this episode's share of their number."""
         values: dict[str, list[float]] = {}
         for name, value in (entry for score in scores for entry in score.logged):
             if name in result.metrics:
@@ -173,33 +163,17 @@ class Rewards:
                 self._notices.add(f"log_metric: the values of `{name}` that are not finite are left out")
             else:
                 values.setdefault(name, []).append(value)
-        return dataclasses.replace(result, metrics={**result.metrics, **{name: statistics.fmean(own) for name, own in values.items()}})
+        means = {name: statistics.fmean(own) for name, own in values.items()}
+        weights = {name: len(own) / group_size for name, own in values.items()}
+        return WeightedResult(result.reward, {**result.metrics, **means}, result.end, result.mask, weights)
 
     def _scores(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
-        failure = None
-        if len(completions) > 1 and function.takes_groups is not False:
-            try:
-                scores = self._call(calls, function, task, completions)
-            except EpisodeError as error:
-                if function.takes_groups:
-                    raise
-                failure = error
-            else:
-                function.takes_groups = function.takes_groups is not False
-                return scores
-        scores = calls.each(lambda completion: self._call(calls, function, task, [completion])[0], completions)
-        if failure is not None:
-            function.takes_groups = False
-            self._notices.add(f"{failure}; it is called with one completion at a time from now on", function.name)
-        return scores
-
-    def _call(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
         def log_metric(name: str, value: float) -> None:
             logged.append((name, float(value)))
 
         logged: list[tuple[str, float]] = []
         row = {name: value for name, value in task.items() if name not in ("prompt", "completion")}
-        # A function may change its arguments, and then be called again.
+        # A function may change its arguments, which the next one must not see.
         rows = [copy.deepcopy({**row, "prompts": it.prompt, "completions": it.value, "completion_ids": it.ids}) for it in completions]
         arguments: dict[str, Any] = {name: [row[name] for row in rows] for name in rows[0]}
         # There is no table of completions to which `log_extra` could add a column.

@@ -51,6 +51,13 @@ class RequestFields:
         return dataclasses.replace(episode, request_fields={**self.others, **({"chat_template_kwargs": variables} if variables else {})})
 
 
+@dataclasses.dataclass(frozen=True)
+class WeightedResult(Result):
+    """A result in which some metrics are means of several values, and weigh as much in the mean of a step."""
+
+    metric_weights: dict[str, float] = dataclasses.field(default_factory=dict)
+
+
 class Solver(Protocol):
     takes_groups: bool
     # No more episodes are leased while so many are open.

@@ -53,7 +53,7 @@ class Trial:
 def compared_scores(trials: Sequence[Trial]) -> list[float]:
     """The scores by which finished trials are compared, as `protocol/src/best.rs` compares versions.
 
-    Retried errors count as the lowest `limit_reward` of all these trials, so that failing on hard tasks does not pay.
+    Every episode without a reward of its own counts as the lowest `limit_reward` of all these trials, so that failing does not pay.
     """
     lowest = min((trial.limit_reward for trial in trials if trial.limit_reward is not None), default=0.0)
 
@@ -61,9 +61,10 @@ def compared_scores(trials: Sequence[Trial]) -> list[float]:
         score = trial.score or 0.0
         if trial.limit_reward is None:
             return score
-        errors = trial.ends.get("error", 0) + trial.ends.get("timeout", 0)
-        total = score * trial.samples + trial.limit_rewarded * (lowest - trial.limit_reward) + errors * lowest
-        return total / (trial.samples + errors)
+        # The ends also count the unscored episodes, and those that the leader stopped waiting for.
+        missing = max(0, sum(trial.ends.values()) - trial.samples)
+        total = score * trial.samples + trial.limit_rewarded * (lowest - trial.limit_reward) + missing * lowest
+        return total / (trial.samples + missing)
 
     return [compared(trial) for trial in trials]
 

@@ -59,8 +59,8 @@ def report(name: str, budget: int, trials: Sequence[Trial], confirmations: Seque
     parts += ["These scores on the held-out tasks choose the winner, so the best of them is partly luck.", _table(trials)]
     if confirmations:
         parts += ["## Confirmation", "These jobs have fresh seeds, and are scored on the test tasks.", _table(confirmations)]
-    if any(job.ends.keys() & {"error", "timeout"} for job in [*trials, *confirmations]):
-        parts.append("The scores leave out errors and timeouts. The choice of the winner and the verdict count each as `limit_reward`.")
+    if any(sum(job.ends.values()) > job.samples for job in [*trials, *confirmations]):
+        parts.append("The scores leave out unscored episodes. The choice of the winner and the verdict count each as `limit_reward`.")
     return "\n\n".join(parts) + "\n"
 
 

@@ -124,7 +124,7 @@ class ToolUse:
         return self._pools[name], row
 
     def _converse(self, node: Node, calls: Calls, episode: Episode, prompt: list[Any], loop: _ToolLoop, environment: Any) -> Completion:
-        conversation = Conversation(node, episode, self.notices, prompt, tools=loop.schemas)
+        conversation = Conversation(node, episode, prompt, tools=loop.schemas)
 
         # More completions may be sampled at once than the user's tools expect calls.
         def chat(added: list[dict[str, Any]]) -> Message:

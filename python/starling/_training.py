@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from ._agent import Environment
-from ._errors import EpisodeError, Error, notify, warn
+from ._errors import EpisodeError, Error, notify
 from ._formulas import with_formulas
 from ._hardware import describe, install_engines, tell_fit
 from ._job import Job, how_to_go_on, listed_jobs
@@ -103,9 +103,9 @@ def train(
         advantage: The same for the advantage of each episode of a group, from `reward`, `length`, `truncated` and `metric`.
         concurrency: The most completions, and the most calls of your functions, that run at once. By default a whole step is
             sampled at once, and 32 agents, environments or calls run at once.
-        episode_timeout: The seconds after which an episode is abandoned and retried, not counting its waits for the model.
+        episode_timeout: The seconds after which an episode fails, not counting its waits for the model.
             With it, ordinary reward functions and tools do not run on the main thread.
-        max_error_rate: The share of recent episodes, such as 0.05, that may fail and be retried before `EpisodeError` is raised.
+        max_error_rate: The share of recent episodes, such as 0.05, that may fail before `EpisodeError` is raised.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: The job's other settings, such as `group_size=4` or `trainer={"lora": {"rank": 16}}`.
@@ -144,7 +144,7 @@ def train(
         node = Node(data, node_options)
         _make_way(node, table)
         describe(node)
-        report = _run_on_job(node, ["submit", "--show-check"], files, loop, needs_prompt, tell_check)
+        report = _run_on_job(node, ["submit", "--show-check"], files, needs_prompt, tell_check)
     told = [*checked.get("warnings", ())]
     if checked["fit"]["verdict"] == "too_large" and not checked["fit"]["other_servers"]:
         told.append(report.get("capacity_warning"))
@@ -230,7 +230,7 @@ def preview(
                 files.replace_prompts(max(rows, 0), tool_use.prompt_after_reset)
             except Exception as error:  # Released scripts may preview before their environments can run.
                 failure = f"{type(error).__name__}: {error}"
-        shown = _run_on_job(Node(data, node_options), command, files, loop, needs_prompt)
+        shown = _run_on_job(Node(data, node_options), command, files, needs_prompt)
     paragraphs = [shown["text"]]
     if isinstance(factory, Mapping):
         paragraphs.append("These prompts have the tools of all environments, whereas an episode gets only those of its own.")
@@ -362,9 +362,7 @@ def _job_files(
 
 
 def _run_on_job(
-    node: Node, subcommand: list[str], files: JobFiles, loop: Loop, needs_prompt: bool, on_check: Callable[[Any], None] | None = None
+    node: Node, subcommand: list[str], files: JobFiles, needs_prompt: bool, on_check: Callable[[Any], None] | None = None
 ) -> Any:
-    if loop.chat_template_kwargs and "engine" not in node.insist("/starling/v1/status"):
-        warn("this node runs a release before 0.6.0, so previews, transcripts and `attach` do without `chat_template_kwargs`")
     checks = ["--check-prompts"] if needs_prompt else []
     return node.command("job", *subcommand, str(files.job), *checks, explain=files.explain, on_check=on_check)

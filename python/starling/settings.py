@@ -273,8 +273,10 @@ class EpisodeSettings(TypedDict, total=False):
     """The most completions in an episode."""
     max_tokens: int
     """The most sampled tokens in all turns together."""
+    time_limit_s: int
+    """The seconds that an agent has for an episode on every client, not counting its waits for the model."""
     limit_reward: Optional[float]
-    """The reward after a limit if the agent gives none. The default is the lower of 0 and the lowest reward in the episode's group."""
+    """The reward if the agent fails, or gives none at a limit. The default is the lower of 0 and the group's lowest reward."""
     mask: Sequence[Literal["max_turns", "max_tokens", "context", "truncated"]]
     """The ends whose episodes get no gradient."""
 

@@ -4,7 +4,6 @@ The embedded model is scripted by grammars with one answer and by logit biases.
 """
 
 import collections
-import contextlib
 import itertools
 import json
 import os
@@ -18,7 +17,7 @@ from unittest import mock
 from harness import REPOSITORY, starling
 from scores import trained
 from small_jobs import NODE, ROWS, SMALL, Case, command
-from starling import _completions, _episodes, _study, _study_jobs, _study_report
+from starling import _episodes, _study, _study_jobs, _study_report
 
 END_TOKEN = 257
 OVERLONG = [{"role": "user", "content": "1" * 600}]
@@ -226,19 +225,6 @@ class Ends(Case):
         with mock.patch.object(_episodes, "_KEEP_ALIVE_EVERY_S", 0.05), mock.patch.object(_episodes.Episodes, "_open_state", note):
             self.assertEqual([step.reward for step in self.train(tasks=ROWS, agent=agent, concurrency=4)], [1])
 
-    def test_a_lease_that_is_lost_while_its_episode_is_still_listed_does_not_stop_the_script(self):
-        refusals = [_episodes.Refused(409, "the lease was lost", "lease_lost")]
-
-        def post(*arguments, **fields):
-            with contextlib.suppress(IndexError):
-                raise refusals.pop()
-            return real_post(*arguments, **fields)
-
-        real_post = _completions._post
-        with mock.patch.object(_completions, "_post", post):
-            job = self.train(tasks=ROWS, reward=lambda completions, **row: [1] * len(completions))
-            self.assertEqual(([step.reward for step in job], refusals), ([1], []))
-
     def test_the_sdks_do_not_retry_a_call_beyond_the_budget(self):
         script = """
 import sys
@@ -269,25 +255,23 @@ except sdk.BadRequestError as error:
 
 
 class Programs(Case):
-    def test_the_errors_of_a_program_stand_beside_its_score(self):
+    def test_the_errors_of_a_program_count_in_its_score(self):
         program = """
-import pathlib, starling
+import starling
 
-class FailsOnce:
+class Fails:
     actions = ["go"]
 
     def reset(self, *, seed, options):
         self.task = options
-        self.tried = pathlib.Path(f"tried-{seed:d}")
         return "1", {}
 
     def step(self, action):
-        if self.task["id"] == "fails" and not self.tried.exists():
-            self.tried.touch()
+        if self.task["id"] == "fails":
             raise KeyError("unknown tool")
-        return "1" * 600, 1, self.task["id"] == "fails", self.task["id"] == "stops", {}
+        return "1" * 600, 1, False, self.task["id"] == "stops", {}
 
-starling.run(environment=FailsOnce)
+starling.run(environment=Fails)
 """
         rows = [{"id": name} for name in ("fails", "stops", "overflows")]
         for mode in ("worker", "per-episode"):
@@ -300,7 +284,7 @@ starling.run(environment=FailsOnce)
             keys = {"steps": 0, "sampling": ROOMY, "episode": {"limit_reward": -5}, "evaluate": {"at_start": True, "samples": 6}}
             job = self.train(tasks=rows, heldout=rows, agent=len, data=self.out / f"{mode}-node", node_options=options, **keys)
             (score,) = starling.attach(job).wait().evaluations
-            self.assertEqual((score.reward, score.ends), (-1, {"done": 2, "max_turns": 2, "context": 2, "error": 2}), mode)
+            self.assertEqual((score.reward, score.ends), (-3, {"max_turns": 2, "context": 2, "error": 2}), mode)
 
 
 class Studies(Case):

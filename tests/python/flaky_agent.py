@@ -1,4 +1,4 @@
-"""The set `sums`, by an agent that fails in FAIL of 100 episodes, at a random point and in a random way."""
+"""The set `sums`, by an agent that fails in FAIL of 100 episodes, before its call in a random way, or after it with an outage."""
 
 import os
 import random
@@ -32,7 +32,7 @@ def solve(episode):
     question = episode.task["expression"].replace(" ", "")
     answer = episode.chat([{"role": "user", "content": question}])
     if fails:
-        fail()
+        raise starling.Unavailable("the environment is away")
     return float(answer["content"] == episode.task["answer"])
 
 

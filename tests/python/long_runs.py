@@ -67,14 +67,14 @@ class Failures(Case):
         until(self.over.is_set)
         self.assert_told("the node has revoked")
 
-    def test_an_agent_beyond_its_timeout_is_retried_and_counted(self):
+    def test_an_agent_beyond_its_timeout_has_failed(self):
         def agent(episode):
             return answer(episode) and (next(self.calls) > 1 or self.over.wait())
 
-        job = self.train(tasks=ROWS, agent=agent, concurrency=1, episode_timeout=2)
+        job = self.train(tasks=ROWS, agent=agent, concurrency=1, episode_timeout=2, staleness_max=0)
         (step,) = job
-        self.assertEqual((step.reward, step.ends["timeout"], job.retries), (1, 1, {"error": 0, "timeout": 1}))
-        self.assert_told("is retried: it exceeded `episode_timeout` of 2 s")
+        self.assertEqual((step.reward, step.ends["timeout"], job.retries), (0.75, 1, {"error": 0, "timeout": 1}))
+        self.assert_told("gets `episode.limit_reward`: it exceeded `episode_timeout` of 2 s")
 
     def test_a_hung_reward_function_costs_only_its_own_group(self):
         def reward(completions, **_):
@@ -82,7 +82,7 @@ class Failures(Case):
 
         job = self.train(tasks=ROWS, reward=reward, concurrency=2, episode_timeout=2)
         (step,) = job
-        self.assertEqual((step.reward, step.ends["timeout"], job.retries["timeout"]), (1, 2, 1))
+        self.assertEqual((step.reward, step.ends["timeout"], job.retries["timeout"]), (0.5, 2, 1))
 
     def test_a_wait_for_the_model_does_not_count_towards_the_timeout(self):
         def resume_later():
@@ -98,14 +98,14 @@ class Failures(Case):
         job = self.train(tasks=ROWS, agent=agent, concurrency=1, episode_timeout=2)
         self.assertEqual(job.wait().retries["timeout"], 0)
 
-    def test_rare_exceptions_are_retried_and_frequent_ones_are_raised(self):
+    def test_rare_exceptions_count_as_failures_and_frequent_ones_are_raised(self):
         def reward(completions, **_):
             return 1 / 0 if next(self.calls) == 1 else [len(completions)] * len(completions)
 
         job = self.train(tasks=ROWS, reward=reward, max_error_rate=0.02)
         (step,) = job
-        self.assertEqual((step.reward, step.ends["error"], job.retries["error"]), (2, 2, 1))
-        self.assert_told("is retried: the reward function reward raised ZeroDivisionError")
+        self.assertEqual((step.reward, step.ends["error"], job.retries["error"]), (1, 2, 1))
+        self.assert_told("gets `episode.limit_reward`: the reward function reward raised ZeroDivisionError")
 
         job = self.train(tasks=ROWS, agent=lambda _: 1 / 0, concurrency=1, max_error_rate=0.02)
         self.addCleanup(job.stop)

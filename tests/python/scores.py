@@ -39,26 +39,21 @@ class Groups(Case):
         advantages = {(None if rollout["unscored"] else rollout["reward"], round(advantage, 6)) for rollout, advantage in trained(job)}
         self.assertEqual(advantages, {(-1, 0.707007), (-2, -0.707007), (None, 0)})
 
-    def test_a_function_for_lists_of_one_is_called_singly_beside_one_for_groups(self):
+    def test_a_function_that_fails_on_its_first_group_is_not_called_with_single_completions(self):
+        job = self.train(tasks=ROWS, reward=lambda **_: [1])
+        self.addCleanup(job.stop)
+        self.assertRaisesRegex(starling.EpisodeError, r"for each of 2 completions, got \[1\]", job.wait)
+
+    def test_a_function_does_not_see_what_another_did_to_its_arguments(self):
         def pops(completions, **kwargs):
-            completion = completions.pop()
-            assert completion.pop() and not completions
-            return [1]
+            return [bool(completions.pop().pop()) for _ in range(len(completions))]
 
         def size(completions, **kwargs):
             return [len(completions) * len(completion) for completion in completions]
 
-        (step,) = self.train(tasks=ROWS, reward=[pops, lambda **_: [10], size], group_size=4)
-        self.assertEqual(step.reward, 15)
-        self.assertEqual(self.told.getvalue().count("one completion at a time from now on"), 2)
-        self.assert_told("(?s)step 1: 2 of 2 groups had equal rewards: nothing trained.*step 1/1, reward 15.000")
-
-    def test_a_function_that_took_a_group_is_not_called_singly_after_an_error(self):
-        results = iter([[0, 1]])
-        job = self.train(tasks=ROWS, reward=lambda **_: next(results, [1]), concurrency=1)
-        with self.assertRaisesRegex(starling.EpisodeError, r"for each of 2 completions, got \[1\]"):
-            job.wait()
-        job.stop()
+        (step,) = self.train(tasks=ROWS, reward=[pops, size], group_size=4)
+        self.assertEqual(step.reward, 5)
+        self.assert_told("(?s)step 1: 2 of 2 groups had equal rewards: nothing trained.*step 1/1, reward 5.000")
 
 
 @quick
@@ -77,19 +72,26 @@ class Values(Case):
             log_metric("own", math.nan)
             return [1] * len(completions)
 
-        def single(completions, log_metric, **_):
-            log_metric("calls", len(completions))
-            log_metric("calls", 3)
-            return [0]
-
-        job = self.train(tasks=ROWS, heldout=ROWS[:1], reward=[first, second, single], evaluate={"at_end": True, "samples": 2})
+        job = self.train(tasks=ROWS, heldout=ROWS[:1], reward=[first, second], evaluate={"at_end": True, "samples": 2})
         (step,) = job
         (evaluation,) = job.evaluations
-        for name, mean in {"own": 30, "shared": 4, "calls": 2, "second": 1}.items():
+        for name, mean in {"own": 30, "shared": 4, "second": 1}.items():
             for metrics in (step.metrics, evaluation.metrics):
                 self.assertEqual([value for tag, value in metrics.items() if name in tag.split("/")], [mean], name)
         self.assert_told("the values of `second` are left out")
         self.assert_told("the values of `own` that are not finite")
+
+    def test_a_logged_metric_is_the_mean_of_all_values_whichever_group_logged_them(self):
+        def reward(values, log_metric, **_):
+            for value in values[0]:
+                log_metric("own", value)
+            return [0] * len(values)
+
+        rows = [{"prompt": "1", "values": values} for values in ([8], [0] * 7)]
+        job = self.train(tasks=rows, heldout=rows, reward=reward, evaluate={"at_end": True, "samples": 6}, group_size=3)
+        for record in (*job, *job.evaluations):
+            (mean,) = (value for tag, value in record.metrics.items() if "own" in tag.split("/"))
+            self.assertAlmostEqual(mean, 1, places=5)
 
     def test_a_sorted_held_out_set_is_sampled_alike_in_every_evaluation(self):
         rows = [{"prompt": "1", "is_negative": number < 300} for number in range(600)]

@@ -1,5 +1,5 @@
-//! A thousand episodes of which a third fail: the job makes as many steps of whole groups, and the model is as good as
-//! without failures. And agents that never end.
+//! A thousand episodes of which a third fail through no fault of the model: the job makes as many steps of whole groups,
+//! and the model is as good as without failures. And agents that never end.
 
 use anyhow::{Context, ensure};
 use starling_tests::{Job, MODEL, Role, TestMesh, quoted, repository, until};

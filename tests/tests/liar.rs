@@ -223,6 +223,8 @@ impl Liar {
             grammars: Vec::new(),
             excluded_calls: Default::default(),
             message_log: Vec::new(),
+            cause: String::new(),
+            metric_weights: Default::default(),
             lease: None,
         };
         Ok(rollout.seal(&self.key)?)

@@ -3,12 +3,14 @@
 use crate::limits::Excess;
 use crate::report::ReportError;
 use starling_protocol::EpisodeId;
-use starling_protocol::ledger::{ENVIRONMENT_UNAVAILABLE, STDERR_FOLLOWS};
+pub use starling_protocol::cause::Stderr;
+use starling_protocol::cause::{AbortKind, Cause};
+use starling_protocol::episode::EpisodeEnd;
 use std::time::Duration;
 
 /// Why an episode was given up. The text goes to the host and from there to the users who look at the job.
 ///
-/// `stderr` is the tail of the program's standard error, with the episode's key blotted out.
+/// `stderr` is the tail of the program's standard error, redacted.
 #[derive(Debug, Clone, PartialEq, thiserror::Error)]
 #[non_exhaustive]
 pub enum AbortCause {
@@ -44,7 +46,7 @@ pub enum AbortCause {
         stderr: Stderr,
     },
     /// The program reports that its environment is away: a simulator, a website, a database.
-    #[error("{}{error}{stderr}", ENVIRONMENT_UNAVAILABLE)]
+    #[error("environment unavailable: {error}{stderr}")]
     Environment {
         /// The program's message.
         error: String,
@@ -74,6 +76,12 @@ pub enum AbortCause {
         /// Tail of its standard error.
         stderr: Stderr,
     },
+    /// The episode took longer than this client allows, which is less than its job does.
+    #[error("agent ran past this client's `--time-limit` of {limit:?}, which is shorter than the job's")]
+    ClientTimeLimit { limit: Duration },
+    /// The agent failed after this machine was suspended, which breaks connections and sets off timeouts.
+    #[error("the client was suspended during the episode")]
+    Suspended,
     /// The episode's processes exceeded a limit and were killed.
     #[error("agent used {excess}{stderr}")]
     Limit {
@@ -126,7 +134,8 @@ impl AbortCause {
             Self::Environment { .. } => "environment",
             Self::WorkerGone { .. } => "worker_gone",
             Self::WrongEpisode { .. } => "wrong_episode",
-            Self::TimeLimit { .. } => "time_limit",
+            Self::TimeLimit { .. } | Self::ClientTimeLimit { .. } => "time_limit",
+            Self::Suspended => "suspended",
             Self::Limit { .. } => "limit",
             Self::OutputLimit { .. } => "output_limit",
             Self::TaskLine { .. } => "task_line",
@@ -145,6 +154,39 @@ impl AbortCause {
         self.blames_agent() || matches!(self, Self::Environment { .. })
     }
 
+    /// The cause for people, with standard error apart.
+    #[must_use]
+    pub fn in_words(&self) -> Cause {
+        let mut bare = self.clone();
+        let stderr = match &mut bare {
+            Self::Exit { stderr, .. }
+            | Self::Report { stderr, .. }
+            | Self::Agent { stderr, .. }
+            | Self::Environment { stderr, .. }
+            | Self::WorkerGone { stderr, .. }
+            | Self::TimeLimit { stderr, .. }
+            | Self::Limit { stderr, .. } => std::mem::take(&mut stderr.0),
+            _ => String::new(),
+        };
+        Cause { reason: bare.to_string(), stderr }
+    }
+
+    /// What the leader is told of a failure that is not the agent's.
+    #[must_use]
+    pub fn outage(&self) -> Option<AbortKind> {
+        match self {
+            Self::Environment { .. } => Some(AbortKind::Environment),
+            Self::ClientTimeLimit { .. } => Some(AbortKind::Client),
+            _ => None,
+        }
+    }
+
+    /// How the agent has failed, if it has: with an error or a timeout.
+    pub(crate) fn failure(&self) -> Option<EpisodeEnd> {
+        let is_timeout = matches!(self, Self::TimeLimit { .. });
+        self.blames_agent().then_some(if is_timeout { EpisodeEnd::Timeout } else { EpisodeEnd::Error })
+    }
+
     /// Whether the program is at fault: then the failure counts against it and its task.
     #[must_use]
     pub fn blames_agent(&self) -> bool {
@@ -161,19 +203,4 @@ impl AbortCause {
                 | Self::OutputLimit { .. }
         )
     }
-}
-
-/// The tail of a program's standard error; shows as nothing when empty.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Stderr(pub String);
-
-impl std::fmt::Display for Stderr {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        if self.0.is_empty() { Ok(()) } else { write!(f, "{STDERR_FOLLOWS}{}", self.0) }
-    }
-}
-
-/// A program's text without the episode's key.
-pub(crate) fn without_secret(text: &str, secret: &str) -> String {
-    if secret.is_empty() { text.to_owned() } else { text.replace(secret, "[key]") }
 }

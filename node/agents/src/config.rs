@@ -4,8 +4,11 @@ use crate::host::EpisodeStart;
 use crate::limits::Limits;
 use crate::program::Program;
 use crate::sandbox::{ModelApi, Network, Sandbox};
+use starling_protocol::secrets::{EPISODE_KEY_NAME, Secrets};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read;
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -33,8 +36,10 @@ pub struct RunnerConfig {
     pub slots: usize,
     /// Whether to start with 4 slots and find the best number up to `slots`. Default no: always `slots`.
     pub adaptive: bool,
-    /// Longest time of an episode. Default 10 minutes: long for an agent, short beside a night of training.
+    /// Longest time of an episode whose job sets none. Default 2 minutes.
     pub time_limit: Duration,
+    /// Whether `time_limit` also holds in a job that allows more. Such an episode is retried. Default no.
+    pub is_time_limit_strict: bool,
     /// How long a program has between SIGTERM and SIGKILL. Default 2 s.
     pub kill_grace: Duration,
     /// Task sets that this agent takes; `None` for all. The host should not hand out others: they are aborted.
@@ -71,7 +76,8 @@ impl RunnerConfig {
             mode,
             slots: 4,
             adaptive: false,
-            time_limit: Duration::from_secs(600),
+            time_limit: Duration::from_secs(120),
+            is_time_limit_strict: false,
             kill_grace: Duration::from_secs(2),
             sets: None,
             working_dir: PathBuf::from("."),
@@ -95,6 +101,26 @@ impl RunnerConfig {
     pub(crate) fn of_program(&self, program: &Program) -> Self {
         let Program { command, mode, folder, .. } = program.clone();
         Self { command, mode, working_dir: folder, ..self.clone() }
+    }
+
+    /// What the program gets with this episode's key and must not pass on. The files are read anew, as keys are replaced.
+    pub(crate) fn secrets_with(&self, api_key: &str) -> Secrets {
+        let mut secrets = Secrets::default();
+        secrets.add_secret(EPISODE_KEY_NAME, api_key);
+        let passed = self.pass_env.iter().filter_map(|name| Some((name.clone(), std::env::var(name).ok()?)));
+        for (name, value) in passed.chain(self.env.clone()) {
+            // Tracebacks are full of paths.
+            if !std::env::split_paths(&value).all(|path| path.is_absolute() && path.exists()) {
+                secrets.add_variable(&name, &value);
+            }
+        }
+        for (name, file) in &self.secrets {
+            let mut bytes = Vec::new();
+            // The program cannot read what this process cannot.
+            let _unreadable = File::open(file).and_then(|file| file.take(SECRET_LEN_BYTES_MAX).read_to_end(&mut bytes));
+            secrets.add_secret(name, &String::from_utf8_lossy(&bytes));
+        }
+        secrets
     }
 
     /// Checks that this machine can give what the settings ask for, by running a program that does nothing.
@@ -178,6 +204,9 @@ impl RunnerConfig {
 fn is_file_name(name: &str) -> bool {
     !name.is_empty() && !name.starts_with('.') && name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c))
 }
+
+/// So much of a secret's file is redacted: twenty times a private key of 4,096 bits.
+const SECRET_LEN_BYTES_MAX: u64 = 64 << 10;
 
 /// Most slots: with three descriptors each, they stay far below a limit of 65536.
 pub(crate) const SLOTS_MAX: usize = 4096;

@@ -6,6 +6,9 @@ use crate::report::EpisodeReport;
 use async_trait::async_trait;
 use starling_protocol::EpisodeId;
 use starling_protocol::assignment::{Assignment, Purpose};
+use starling_protocol::cause::Cause;
+use starling_protocol::episode::EpisodeEnd;
+use starling_protocol::secrets::Secrets;
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,9 +37,18 @@ pub trait EpisodeHost: Send + Sync + 'static {
         false
     }
 
-    /// Whether an episode whose agent has failed is to be ended without a reward, because it had run into a limit.
-    fn ends_without_reward(&self, _episode: EpisodeId) -> bool {
-        false
+    /// The time limit that the episode's job sets for all clients.
+    fn time_limit(&self, _episode: EpisodeId) -> Option<Duration> {
+        None
+    }
+
+    /// Takes the secrets that the episode's program is about to get, which must stay out of what the host stores.
+    fn keep_out(&self, _episode: EpisodeId, _secrets: Arc<Secrets>) {}
+
+    /// Hears of this `failure` of the agent, an error or a timeout. Returns the end with which the episode counts against
+    /// the model; without one, the runner aborts it.
+    async fn end_after_failure(&self, _episode: EpisodeId, _failure: EpisodeEnd, _cause: Cause) -> Option<EpisodeEnd> {
+        None
     }
 
     /// Ends an episode. Its reward and every metric are finite as `f32`.

@@ -1,11 +1,12 @@
 //! Lines of a program's output, in bounded memory.
 
+use starling_protocol::secrets::Secrets;
 use tokio::io::{AsyncBufReadExt, AsyncRead, BufReader};
 
 /// Longest line that is kept: the limit of a task line, and far more than a result needs.
 pub(crate) const LINE_LEN_BYTES_MAX: usize = 64 << 10;
 /// Bytes that are kept of a longer line.
-const HEAD_LEN_BYTES: usize = 200;
+const HEAD_LEN_BYTES: usize = 4 << 10;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Line {
@@ -125,14 +126,15 @@ impl Tail {
     pub(crate) fn push(&mut self, chunk: &[u8]) {
         self.bytes.extend_from_slice(chunk);
         // The bytes are not moved for each short line of a flood.
-        if self.bytes.len() > 2 * self.kept {
-            self.bytes.drain(..self.bytes.len() - self.kept);
+        if self.bytes.len() > 4 * self.kept {
+            // What lies before the cut shows whether the end begins within a secret.
+            self.bytes.drain(..self.bytes.len() - 2 * self.kept);
         }
     }
 
-    pub(crate) fn text(&self) -> String {
+    pub(crate) fn text(&self, secrets: &Secrets) -> String {
         let from = self.bytes.len().saturating_sub(self.kept);
-        String::from_utf8_lossy(&self.bytes[from..]).trim().to_owned()
+        secrets.redact_part(&self.bytes, from..self.bytes.len()).trim().to_owned()
     }
 }
 
@@ -176,7 +178,7 @@ mod tests {
         let mut tail = Tail::of(Tail::OF_ERRORS);
         tail.push(&[b'a'; 5000]);
         tail.push(b"end\n");
-        assert_eq!(tail.text().len(), Tail::OF_ERRORS - 1);
-        assert!(tail.text().ends_with("aend"));
+        assert_eq!(tail.text(&Secrets::default()).len(), Tail::OF_ERRORS - 1);
+        assert!(tail.text(&Secrets::default()).ends_with("aend"));
     }
 }

@@ -2,12 +2,12 @@
 
 use crate::cause::AbortCause;
 use crate::environment;
-use crate::host::EpisodeStart;
 use crate::launch::Recipe;
 use crate::lines::{LINE_LEN_BYTES_MAX, Line};
 use crate::process::{DRAIN_LIMIT, Process, Scribe};
 use crate::report::{EpisodeReport, ReportError, ResultScan, claimed_error, read_report};
-use crate::slot::{Control, Shared, stopped};
+use crate::slot::{Control, Running, Shared, stopped};
+use starling_protocol::secrets::Secrets;
 use std::sync::Arc;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
@@ -17,17 +17,17 @@ use tokio::time::timeout;
 pub(crate) async fn run_episode(
     shared: &Shared,
     recipe: &Arc<Recipe>,
-    start: &EpisodeStart,
+    running @ Running { start, secrets, .. }: &Running<'_>,
     control: &mut watch::Receiver<Control>,
 ) -> Result<EpisodeReport, AbortCause> {
     let mut process = shared.launcher.launch(recipe, environment::of_episode(start, &shared.config)).await?;
     let mut scan = ResultScan::default();
-    let result = match follow(shared, &mut process, start, control, &mut scan).await {
-        Ok(()) => finish(&mut process, start, scan).await,
+    let result = match follow(shared, &mut process, running, control, &mut scan).await {
+        Ok(()) => finish(&mut process, secrets, scan).await,
         Err(mut cause) => {
             process.terminate(shared.config.kill_grace).await;
             if let AbortCause::TimeLimit { stderr, .. } = &mut cause {
-                *stderr = process.stderr_tail(&start.api_key);
+                *stderr = process.stderr_tail(secrets);
             }
             Err(cause)
         }
@@ -40,7 +40,7 @@ pub(crate) async fn run_episode(
 async fn follow(
     shared: &Shared,
     process: &mut Process,
-    start: &EpisodeStart,
+    Running { start, secrets, clock }: &Running<'_>,
     control: &mut watch::Receiver<Control>,
     scan: &mut ResultScan,
 ) -> Result<(), AbortCause> {
@@ -54,19 +54,17 @@ async fn follow(
             let _accepted = pipe.write_all(format!("{}\n", start.task_line).as_bytes()).await;
         }
     };
-    let deadline = shared.out_of_time(start.episode);
+    let deadline = clock.run_out();
     tokio::pin!(feed, deadline);
     let (mut fed, mut reading) = (false, true);
     loop {
         tokio::select! {
             biased;
             cause = stopped(control) => return Err(cause),
-            () = &mut deadline => {
-                return Err(AbortCause::TimeLimit { limit: config.time_limit, stderr: Default::default() });
-            }
+            cause = &mut deadline => return Err(cause),
             () = &mut feed, if !fed => fed = true,
             line = stdout.next(), if reading => {
-                reading = take_line(line, scan, &scribe);
+                reading = take_line(line, scan, &scribe, secrets);
                 if stdout.read_bytes() > config.stdout_len_bytes_max {
                     return Err(AbortCause::OutputLimit { limit_bytes: config.stdout_len_bytes_max });
                 }
@@ -77,13 +75,13 @@ async fn follow(
 }
 
 /// Handles a line; false at the end of the output.
-fn take_line(line: Option<Line>, scan: &mut ResultScan, scribe: &Scribe) -> bool {
+fn take_line(line: Option<Line>, scan: &mut ResultScan, scribe: &Scribe, secrets: &Secrets) -> bool {
     match line {
         Some(Line::Text(text)) => {
-            scan.line(&text);
+            scan.line(&text, secrets);
             scribe.line(&text);
         }
-        Some(Line::TooLong { len_bytes, head }) => scan.too_long(LINE_LEN_BYTES_MAX, len_bytes, &head),
+        Some(Line::TooLong { len_bytes, head }) => scan.too_long(LINE_LEN_BYTES_MAX, len_bytes, &head, secrets),
         Some(Line::End) => return false,
         None => {}
     }
@@ -91,17 +89,13 @@ fn take_line(line: Option<Line>, scan: &mut ResultScan, scribe: &Scribe) -> bool
 }
 
 /// Reads the result after the program has ended by itself.
-async fn finish(
-    process: &mut Process,
-    start: &EpisodeStart,
-    mut scan: ResultScan,
-) -> Result<EpisodeReport, AbortCause> {
+async fn finish(process: &mut Process, secrets: &Secrets, mut scan: ResultScan) -> Result<EpisodeReport, AbortCause> {
     let status = process.finish().await;
     // The rest of the pipe, at most 64 KiB, so no limit of bytes is needed.
     let scribe = process.scribe();
-    let rest = async { while take_line(process.stdout.next().await, &mut scan, &scribe) {} };
+    let rest = async { while take_line(process.stdout.next().await, &mut scan, &scribe, secrets) {} };
     let _in_time = timeout(DRAIN_LIMIT, rest).await;
-    let stderr = process.stderr_tail(&start.api_key);
+    let stderr = process.stderr_tail(secrets);
     if let Some(excess) = process.excess() {
         return Err(AbortCause::Limit { excess, stderr });
     }
@@ -110,10 +104,10 @@ async fn finish(
     }
     let refused = |reason: ReportError| AbortCause::Report { reason, stderr: stderr.clone() };
     let object = scan.finish().map_err(refused)?;
-    match claimed_error(&object, stderr.clone(), &start.api_key) {
+    match claimed_error(&object, stderr.clone()) {
         Some(cause) => Err(cause),
         None => {
-            let output = process.output_tail(&start.api_key);
+            let output = process.output_tail(secrets);
             read_report(&object).map(|report| EpisodeReport { output, ..report }).map_err(refused)
         }
     }

@@ -1,12 +1,13 @@
 //! A running program and everything in its process group.
 
-use crate::cause::{Stderr, without_secret};
+use crate::cause::Stderr;
 use crate::limits::{Excess, Watched};
 use crate::lines::{LineReader, Tail};
 use crate::loopback_proxy::LoopbackProxy;
 use crate::scratch;
 use parking_lot::Mutex;
 use starling_machine::child::{ErrorPipe, ExitWatch, GuardedChild, Pipes, describe};
+use starling_protocol::secrets::Secrets;
 use std::io::{self, Read};
 use std::net::{SocketAddr, TcpListener};
 use std::sync::Arc;
@@ -177,21 +178,21 @@ impl Process {
         self.group.watched.excess()
     }
 
-    /// The end of standard error, with `secret` blotted out.
-    pub(crate) fn stderr_tail(&self, secret: &str) -> Stderr {
-        Stderr(self.read(|w| &w.errors, secret))
+    /// The end of standard error, redacted.
+    pub(crate) fn stderr_tail(&self, secrets: &Secrets) -> Stderr {
+        Stderr(self.read(|w| &w.errors, secrets))
     }
 
-    /// The end of all output, with `secret` blotted out.
-    pub(crate) fn output_tail(&self, secret: &str) -> String {
-        self.read(|w| &w.output, secret)
+    /// The end of all output, redacted.
+    pub(crate) fn output_tail(&self, secrets: &Secrets) -> String {
+        self.read(|w| &w.output, secrets)
     }
 
-    fn read(&self, which: fn(&Written) -> &Tail, secret: &str) -> String {
+    fn read(&self, which: fn(&Written) -> &Tail, secrets: &Secrets) -> String {
         let mut written = self.written.lock();
         // A worker's result may overtake the traceback that it wrote before, which is then still in the pipe.
         let _empty_or_closed = written.drain(&self.stderr);
-        without_secret(&which(&written).text(), secret)
+        which(&written).text(secrets)
     }
 
     pub(crate) fn scribe(&self) -> Scribe {

@@ -1,9 +1,11 @@
 //! The result line of an agent program: parsed and checked.
 
-use crate::cause::{AbortCause, Stderr, without_secret};
+use crate::cause::{AbortCause, Stderr};
 use serde_json::{Map, Value};
+use starling_protocol::cause::Cause;
 use starling_protocol::episode::{EpisodeEnd, EpisodeOutcome};
 use starling_protocol::reward::Reward;
+use starling_protocol::secrets::Secrets;
 use std::collections::BTreeMap;
 
 /// Most metrics of an episode.
@@ -22,8 +24,16 @@ pub struct EpisodeReport {
     pub outcome: EpisodeOutcome,
     /// The program's other measurements.
     pub metrics: BTreeMap<String, f64>,
-    /// The end of the program's output, with the episode's key blotted out.
+    /// The end of the program's output, redacted.
     pub output: String,
+}
+
+impl EpisodeReport {
+    /// The report of an episode that counts with this `end`, although its agent has failed.
+    pub(crate) fn of_failure(end: EpisodeEnd, cause: &AbortCause) -> Self {
+        let Cause { reason, stderr } = cause.in_words();
+        Self { outcome: EpisodeOutcome::failed(end, reason), metrics: BTreeMap::new(), output: stderr }
+    }
 }
 
 /// Why a program's output holds no result. The agent is at fault.
@@ -80,14 +90,35 @@ pub(crate) fn shown(text: &str) -> String {
     }
 }
 
-/// Parses a line as a JSON object.
+/// Redacts a program's line, and cuts it for an error message.
+pub(crate) fn shown_line(line: &str, secrets: &Secrets) -> String {
+    shown(&secrets.redact(line))
+}
+
+/// Redacts the texts in a value, and the names of metrics and agents.
+fn redact(value: &mut Value, secrets: &Secrets) {
+    match value {
+        Value::String(text) => *text = secrets.redact(text),
+        Value::Array(values) => values.iter_mut().for_each(|value| redact(value, secrets)),
+        Value::Object(fields) => {
+            *fields = std::mem::take(fields).into_iter().map(|(name, value)| (secrets.redact(&name), value)).collect();
+            fields.values_mut().for_each(|value| redact(value, secrets));
+        }
+        Value::Null | Value::Bool(_) | Value::Number(_) => {}
+    }
+}
+
+/// Parses a line as a JSON object, and redacts the fields that are passed on.
 ///
 /// Python's `json.dumps` writes NaN and infinities as bare words, which is not JSON. They are read as strings, so that
 /// the check of the field can name the value.
-pub(crate) fn parse_object(line: &str) -> Result<Object, ReportError> {
-    serde_json::from_str(line)
+pub(crate) fn parse_object(line: &str, secrets: &Secrets) -> Result<Object, ReportError> {
+    let mut object: Object = serde_json::from_str(line)
         .or_else(|err| serde_json::from_str(&quote_non_finite(line)).map_err(|_again| err))
-        .map_err(|err| ReportError::NotJson { line: shown(line), reason: err.to_string() })
+        .map_err(|err| ReportError::NotJson { line: shown_line(line, secrets), reason: err.to_string() })?;
+    let passed_on = object.iter_mut().filter(|(name, _)| ["reward", "metrics", "error"].contains(&name.as_str()));
+    passed_on.for_each(|(_, value)| redact(value, secrets));
+    Ok(object)
 }
 
 fn quote_non_finite(line: &str) -> String {
@@ -141,7 +172,7 @@ fn read_outcome(object: &Object) -> Result<EpisodeOutcome, ReportError> {
         unscored: object.get("unscored") == Some(&Value::Bool(true)),
         masked: object.get("mask") == Some(&Value::Bool(true)),
         end: object.get("end").and_then(Value::as_str).and_then(|name| EpisodeEnd::reported(name).ok()),
-        reward: read_reward(object.get("reward"))?,
+        ..read_reward(object.get("reward"))?.into()
     })
 }
 
@@ -164,9 +195,9 @@ fn read_reward(reward: Option<&Value>) -> Result<Reward, ReportError> {
 
 /// The program's own report of a failure: the field `error` of a result line. With `"fault": "environment"` the program
 /// is not at fault.
-pub(crate) fn claimed_error(object: &Object, stderr: Stderr, secret: &str) -> Option<AbortCause> {
+pub(crate) fn claimed_error(object: &Object, stderr: Stderr) -> Option<AbortCause> {
     let error = object.get("error").filter(|e| !e.is_null())?;
-    let mut error = without_secret(error.as_str().unwrap_or(&error.to_string()), secret);
+    let mut error = error.as_str().map_or_else(|| error.to_string(), str::to_owned);
     if error.len() > ERROR_LEN_BYTES_MAX {
         // The beginning names the error, and the end its place or its root cause.
         let half = ERROR_LEN_BYTES_MAX / 2;
@@ -206,21 +237,21 @@ pub(crate) struct ResultScan {
 
 impl ResultScan {
     /// Takes one line, or several that are no JSON.
-    pub(crate) fn line(&mut self, line: &str) {
+    pub(crate) fn line(&mut self, line: &str, secrets: &Secrets) {
         let line = line.trim();
         if line.starts_with('{') {
-            match parse_object(line) {
+            match parse_object(line, secrets) {
                 Ok(object) => self.result = Some(object),
                 Err(err) => self.refused = Some(err),
             }
         } else if !line.is_empty() {
-            self.last = Some(shown(line.rsplit('\n').next().unwrap_or(line)));
+            self.last = Some(shown_line(line.rsplit('\n').next().unwrap_or(line), secrets));
         }
     }
 
     /// Takes a line that was too long to keep.
-    pub(crate) fn too_long(&mut self, limit_bytes: usize, got_bytes: usize, head: &str) {
-        self.refused = Some(ReportError::TooLong { limit_bytes, got_bytes, head: shown(head) });
+    pub(crate) fn too_long(&mut self, limit_bytes: usize, got_bytes: usize, head: &str, secrets: &Secrets) {
+        self.refused = Some(ReportError::TooLong { limit_bytes, got_bytes, head: shown_line(head, secrets) });
     }
 
     /// The last JSON line.
@@ -238,7 +269,7 @@ mod tests {
     use super::*;
 
     fn report(line: &str) -> Result<EpisodeReport, ReportError> {
-        read_report(&parse_object(line)?)
+        read_report(&parse_object(line, &Secrets::default())?)
     }
 
     #[test]
@@ -274,9 +305,9 @@ mod tests {
 
     #[test]
     fn a_very_long_error_keeps_its_beginning_and_its_end() {
-        let line =
-            serde_json::json!({ "error": format!("OSError: {} with sk-1 (agent.py, line 3)", "é".repeat(9000)) });
-        let cause = claimed_error(line.as_object().unwrap(), Stderr::default(), "sk-1").unwrap().to_string();
+        let line = serde_json::json!({ "error": format!("OSError: {} with sk-starling-0123456789 (agent.py, line 3)", "é".repeat(9000)) });
+        let object = parse_object(&line.to_string(), &Secrets::default()).unwrap();
+        let cause = claimed_error(&object, Stderr::default()).unwrap().to_string();
         assert!(cause.starts_with("agent reported an error: OSError: é") && cause.contains("é … é"), "{cause}");
         assert!(cause.ends_with("é with [key] (agent.py, line 3)") && cause.len() < 2000, "{cause}");
     }
@@ -285,7 +316,7 @@ mod tests {
     fn the_last_json_line_counts() {
         let mut scan = ResultScan::default();
         for line in ["hello", r#"{"reward": 0}"#, r#"  {"reward": 1}  "#, "{'a': 1}", "bye"] {
-            scan.line(line);
+            scan.line(line, &Secrets::default());
         }
         assert_eq!(read_report(&scan.finish().unwrap()).unwrap().outcome.reward, 1.0.into());
     }
@@ -294,7 +325,7 @@ mod tests {
     fn output_without_a_result_says_what_came_last() {
         assert!(ResultScan::default().finish().unwrap_err().to_string().ends_with("got no output"));
         let mut scan = ResultScan::default();
-        scan.line("hello\nbye\n");
+        scan.line("hello\nbye\n", &Secrets::default());
         assert!(scan.finish().unwrap_err().to_string().ends_with("got as its last line \"bye\""));
     }
 }

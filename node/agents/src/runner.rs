@@ -7,7 +7,7 @@ use crate::host::{ClaimOutcome, EndRefused, EpisodeHost, EpisodeStart};
 use crate::launch::Launcher;
 use crate::program::Program;
 use crate::report::{EpisodeReport, ReportError};
-use crate::slot::{Control, Finished, Job, Shared, Slot, SlotEvent, Stop};
+use crate::slot::{Control, Finished, Job, Shared, Slot, SlotEvent, Stop, end_after};
 use crate::stats::{RunnerStats, StatsCell};
 use parking_lot::Mutex;
 use starling_protocol::EpisodeId;
@@ -380,7 +380,7 @@ impl RunnerState {
                 if let Some(slot) = self.slots.get_mut(index) {
                     slot.busy = false;
                 }
-                if result.is_ok() {
+                if result.as_ref().is_ok_and(|finished| finished.failure.is_none()) {
                     self.capacity.note_ended();
                 }
                 if index >= self.capacity.slots() {
@@ -399,19 +399,12 @@ impl RunnerState {
         let (host, stats, control) = (Arc::clone(&self.host), Arc::clone(&self.stats), open.control.subscribe());
         self.ending.spawn(async move {
             let answered = match result {
-                Ok(Finished { report, streak }) => {
-                    let ended = end(&*host, episode, report, control).await;
-                    match &ended {
-                        Ok(()) => streak.end(),
-                        Err(cause) if cause.repeats() => streak.add(cause),
-                        Err(_) => {}
-                    }
-                    ended
-                }
+                Ok(finished) => finish(&*host, episode, finished, control).await,
                 Err(cause) => Err(cause),
             };
             match answered {
-                Ok(()) => stats.update(|s| s.ended += 1),
+                Ok(None) => stats.update(|s| s.ended += 1),
+                Ok(Some(failure)) => stats.aborted(&failure),
                 Err(cause) => {
                     tracing::debug!(%episode, %cause, "episode given up");
                     stats.aborted(&cause);
@@ -481,6 +474,29 @@ fn on_slot_end(ended: Result<(), tokio::task::JoinError>) {
     if let Err(err) = ended {
         tracing::error!(%err, "a slot of the agent runner failed; it takes no more episodes");
     }
+}
+
+/// Ends an episode, and returns the agent's failure if it counts as one.
+async fn finish(
+    host: &dyn EpisodeHost,
+    episode: EpisodeId,
+    Finished { report, failure, streak }: Finished,
+    control: watch::Receiver<Control>,
+) -> Result<Option<AbortCause>, AbortCause> {
+    let refusal = match end(host, episode, report, control.clone()).await {
+        Ok(()) => {
+            if failure.is_none() {
+                streak.end();
+            }
+            return Ok(failure);
+        }
+        Err(refusal) if refusal.blames_agent() && failure.is_none() => refusal,
+        Err(cause) => return Err(cause),
+    };
+    // A reward that does not fit the episode is a failure like any other.
+    streak.add(refusal.in_words());
+    let Some(counted_as) = end_after(host, episode, &refusal).await else { return Err(refusal) };
+    end(host, episode, EpisodeReport::of_failure(counted_as, &refusal), control).await.map(|()| Some(refusal))
 }
 
 /// Ends an episode, with repeated attempts while its lease is valid.

@@ -1,5 +1,7 @@
 //! A slot: runs one episode after another, and pauses when the program keeps failing.
 
+mod clock;
+
 use crate::cause::AbortCause;
 use crate::config::{AgentMode, RunnerConfig};
 use crate::host::{EpisodeHost, EpisodeStart};
@@ -10,13 +12,14 @@ use crate::report::EpisodeReport;
 use crate::stats::StatsCell;
 use crate::streak::Streak;
 use crate::{per_episode, worker};
+use clock::Clock;
 use parking_lot::Mutex;
 use starling_protocol::EpisodeId;
-use starling_protocol::episode::EpisodeOutcome;
-use std::collections::BTreeMap;
+use starling_protocol::cause::Cause;
+use starling_protocol::episode::EpisodeEnd;
+use starling_protocol::secrets::Secrets;
 use std::io;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 
@@ -33,20 +36,17 @@ pub(crate) struct Shared {
     pub(crate) logged: Mutex<String>,
 }
 
-impl Shared {
-    /// Returns once the agent has used up its time limit. It cannot help how busy the servers are, so its waits for the
-    /// model do not count.
-    pub(crate) async fn out_of_time(&self, episode: EpisodeId) {
-        const SAMPLED_EVERY: Duration = Duration::from_millis(100);
-        let mut left = self.config.time_limit;
-        while !left.is_zero() {
-            let since = Instant::now();
-            tokio::time::sleep(left.min(SAMPLED_EVERY).max(SAMPLED_EVERY / 10)).await;
-            if !self.host.awaits_model(episode) {
-                left = left.saturating_sub(since.elapsed());
-            }
-        }
-    }
+/// An episode while its program runs it.
+#[derive(Debug)]
+pub(crate) struct Running<'a> {
+    pub(crate) start: &'a EpisodeStart,
+    pub(crate) secrets: &'a Secrets,
+    pub(crate) clock: &'a Clock<'a>,
+}
+
+/// Tells the host of a failure that is the agent's, and returns the end with which the episode then counts, if any.
+pub(crate) async fn end_after(host: &dyn EpisodeHost, episode: EpisodeId, cause: &AbortCause) -> Option<EpisodeEnd> {
+    host.end_after_failure(episode, cause.failure()?, cause.in_words()).await
 }
 
 /// Why an episode must stop.
@@ -97,10 +97,12 @@ pub(crate) enum SlotEvent {
     Done(usize, EpisodeId, Result<Finished, AbortCause>),
 }
 
-/// An episode whose program has ended with a valid report.
+/// An episode that is to be ended.
 #[derive(Debug)]
 pub(crate) struct Finished {
     pub(crate) report: EpisodeReport,
+    /// The agent's crash or timeout, which the report stands for.
+    pub(crate) failure: Option<AbortCause>,
     /// The program's failures in a row; the answer to the report ends or lengthens the streak.
     pub(crate) streak: Streak,
 }
@@ -126,6 +128,8 @@ pub(crate) struct Slot {
     /// Workers started so far.
     launches: u64,
     worker: Option<Process>,
+    /// Those of the slot's last episode.
+    secrets: Arc<Secrets>,
     /// True when no more episodes come.
     closing: watch::Receiver<bool>,
 }
@@ -140,25 +144,17 @@ impl Slot {
     ) -> Self {
         let loaded = Loaded { program: None, mode: shared.config.mode, recipe: Arc::clone(&shared.own) };
         let streak = Streak::new(index, Arc::clone(&shared));
-        Self { index, shared, jobs, events, loaded, streak, launches: 0, worker: None, closing }
+        let secrets = Arc::new(shared.config.secrets_with(""));
+        Self { index, shared, jobs, events, loaded, streak, launches: 0, worker: None, secrets, closing }
     }
 
     pub(crate) async fn run(mut self) {
         while let Some(Job { start, mut control }) = self.next_job().await {
             let episode = start.episode;
             let result = match self.run_job(start, &mut control).await {
-                Err(cause) if cause.blames_agent() && self.shared.host.ends_without_reward(episode) => {
-                    let output = cause.to_string();
-                    Ok(EpisodeReport { outcome: EpisodeOutcome::UNSCORED, metrics: BTreeMap::new(), output })
-                }
-                result => result,
+                Ok(report) => Ok(Finished { report, failure: None, streak: self.streak.clone() }),
+                Err(cause) => self.after_failure(episode, cause).await,
             };
-            if let Err(cause) = &result
-                && cause.repeats()
-            {
-                self.streak.add(cause);
-            }
-            let result = result.map(|report| Finished { report, streak: self.streak.clone() });
             if self.events.send(SlotEvent::Done(self.index, episode, result)).await.is_err() {
                 break;
             }
@@ -170,6 +166,20 @@ impl Slot {
             let _runner_gone = self.events.send(done).await;
         }
         self.drop_worker().await;
+    }
+
+    async fn after_failure(&self, episode: EpisodeId, cause: AbortCause) -> Result<Finished, AbortCause> {
+        let Some(end) = end_after(&*self.shared.host, episode, &cause).await else {
+            if cause.repeats() {
+                self.streak.add(cause.in_words());
+            }
+            return Err(cause);
+        };
+        if end.is_failure() {
+            self.streak.add_of_model(cause.in_words());
+        }
+        let report = EpisodeReport::of_failure(end, &cause);
+        Ok(Finished { report, failure: Some(cause), streak: self.streak.clone() })
     }
 
     /// Gets ready, tells the runner, and waits for a job. `None` when the runner has closed the slot.
@@ -185,13 +195,13 @@ impl Slot {
             let why = tokio::select! {
                 biased;
                 job = self.jobs.recv() => return job,
-                why = worker::idle(worker) => why,
+                why = worker::idle(worker, &self.secrets) => why,
             };
             // The runner may have sent a job at this very moment; then it waits in the channel until the new worker is
             // there, and the runner ignores the slot's events in between.
             self.events.send(SlotEvent::Unready(self.index)).await.ok()?;
-            let stderr = worker.stderr_tail("");
-            self.streak.add(&format_args!("agent worker cannot be used any more: {why}{stderr}"));
+            let stderr = worker.stderr_tail(&self.secrets).0;
+            self.streak.add(Cause { reason: format!("agent worker cannot be used any more: {why}"), stderr });
             self.drop_worker().await;
         }
     }
@@ -270,10 +280,18 @@ impl Slot {
         }
         self.load(start.program.as_ref()).await?;
         let start = shared.config.seen_inside(&start);
-        let Some(worker) = &mut self.worker else {
-            return per_episode::run_episode(&shared, &self.loaded.recipe, &start, control).await;
+        self.secrets = Arc::new(shared.config.secrets_with(&start.api_key));
+        shared.host.keep_out(start.episode, Arc::clone(&self.secrets));
+        let clock = Clock::start(&shared, start.episode);
+        let running = Running { start: &start, secrets: &self.secrets, clock: &clock };
+        let run = async {
+            match &mut self.worker {
+                Some(worker) => worker::run_episode(&shared, worker, &running, control).await,
+                None => (per_episode::run_episode(&shared, &self.loaded.recipe, &running, control).await, true),
+            }
         };
-        let (result, usable) = worker::run_episode(&shared, worker, &start, control).await;
+        let (result, usable) = clock.during(run).await;
+        let result = result.map_err(|cause| clock.excuse(cause));
         if !usable {
             self.drop_worker().await;
         }

@@ -2,6 +2,7 @@
 
 use crate::cause::AbortCause;
 use parking_lot::Mutex;
+use starling_protocol::cause::Cause;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
@@ -10,9 +11,9 @@ use std::time::{Duration, Instant};
 pub struct RunnerStats {
     /// Episodes taken from the host and given to a program.
     pub started: u64,
-    /// Episodes whose end was accepted.
+    /// Episodes whose end was accepted, and whose agent did not fail.
     pub ended: u64,
-    /// Episodes given up, by [`AbortCause::label`].
+    /// Episodes that failed or were given up, by [`AbortCause::label`].
     pub aborted: BTreeMap<&'static str, u64>,
     /// Most episodes at once, at present.
     pub slots: usize,
@@ -29,7 +30,7 @@ pub struct RunnerStats {
     /// Failures of the program since an episode's end was accepted.
     pub failed_in_a_row: u64,
     /// The newest failure of the program, in full, with the length of its slot's pause.
-    pub last_failure: Option<String>,
+    pub last_failure: Option<Cause>,
     /// The slot of that failure and its pause, if it pauses.
     pub last_failure_pause: Option<(usize, Duration)>,
 }

@@ -1,7 +1,7 @@
 //! A program's failures in a row, and its slot's pauses after them.
 
 use crate::slot::Shared;
-use std::fmt::Display;
+use starling_protocol::cause::Cause;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -10,6 +10,8 @@ use tokio::time::timeout;
 /// First pause after the program failed twice in a row in a slot; doubles.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(10);
+/// A weak model makes a good agent fail often, so such failures cause pauses only after so many in a row in all slots.
+const OF_MODEL_MAX: u64 = 32;
 
 /// Pause after `failures` in a row. The first failure costs none: programs do crash.
 fn pause(failures: u32) -> Duration {
@@ -40,12 +42,25 @@ impl Streak {
     }
 
     /// Counts a failure of the program, which is logged, and shown by `status`.
-    pub(crate) fn add(&self, failure: &dyn Display) {
+    pub(crate) fn add(&self, failure: Cause) {
         let mut in_a_row = 0;
         self.failures.send_modify(|failures| {
             *failures = failures.saturating_add(1);
             in_a_row = *failures;
         });
+        self.show(failure, in_a_row);
+    }
+
+    /// The same for a failure that the model may have caused.
+    pub(crate) fn add_of_model(&self, failure: Cause) {
+        if self.shared.stats.update(|s| s.failed_in_a_row) >= OF_MODEL_MAX {
+            self.add(failure);
+        } else {
+            self.show(failure, 1);
+        }
+    }
+
+    fn show(&self, failure: Cause, in_a_row: u32) {
         let (slot, pause, text) = (self.slot, pause(in_a_row), failure.to_string());
         let new = {
             let mut logged = self.shared.logged.lock();
@@ -58,7 +73,7 @@ impl Streak {
         }
         self.shared.stats.update(|s| {
             s.failed_in_a_row += 1;
-            s.last_failure = Some(text);
+            s.last_failure = Some(failure);
             s.last_failure_pause = (!pause.is_zero()).then_some((slot, pause));
         });
     }

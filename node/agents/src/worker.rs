@@ -4,9 +4,10 @@ use crate::cause::AbortCause;
 use crate::host::EpisodeStart;
 use crate::lines::{LINE_LEN_BYTES_MAX, Line};
 use crate::process::{DRAIN_LIMIT, Process};
-use crate::report::{EpisodeReport, Object, ReportError, claimed_error, parse_object, read_report, shown};
-use crate::slot::{Control, Shared, stopped};
+use crate::report::{EpisodeReport, Object, ReportError, claimed_error, parse_object, read_report, shown, shown_line};
+use crate::slot::{Control, Running, Shared, stopped};
 use serde_json::Value;
+use starling_protocol::secrets::Secrets;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -44,7 +45,7 @@ fn episode_line(start: &EpisodeStart) -> Result<String, AbortCause> {
 pub(crate) async fn run_episode(
     shared: &Shared,
     worker: &mut Process,
-    start: &EpisodeStart,
+    running @ Running { start, secrets, .. }: &Running<'_>,
     control: &mut watch::Receiver<Control>,
 ) -> (Result<EpisodeReport, AbortCause>, bool) {
     let line = match episode_line(start) {
@@ -52,19 +53,19 @@ pub(crate) async fn run_episode(
         Err(cause) => return (Err(cause), true),
     };
     worker.forget_output();
-    match exchange(shared, worker, start, line, control).await {
-        Ok(object) => match claimed_error(&object, worker.stderr_tail(&start.api_key), &start.api_key) {
+    match exchange(shared, worker, running, line, control).await {
+        Ok(object) => match claimed_error(&object, worker.stderr_tail(secrets)) {
             Some(cause) => (Err(cause), true),
             None => {
-                let stderr = || worker.stderr_tail(&start.api_key);
+                let stderr = || worker.stderr_tail(secrets);
                 let report = read_report(&object).map_err(|reason| AbortCause::Report { reason, stderr: stderr() });
-                (report.map(|report| EpisodeReport { output: worker.output_tail(&start.api_key), ..report }), true)
+                (report.map(|report| EpisodeReport { output: worker.output_tail(secrets), ..report }), true)
             }
         },
         // The worker may still be busy with the failed episode, so the next one gets a fresh process.
         Err(mut cause) => {
             let exit = worker.terminate(shared.config.kill_grace).await;
-            let tail = worker.stderr_tail(&start.api_key);
+            let tail = worker.stderr_tail(secrets);
             if let Some(excess) = worker.excess() {
                 return (Err(AbortCause::Limit { excess, stderr: tail }), false);
             }
@@ -82,7 +83,7 @@ pub(crate) async fn run_episode(
 async fn exchange(
     shared: &Shared,
     worker: &mut Process,
-    start: &EpisodeStart,
+    Running { start, secrets, clock }: &Running<'_>,
     line: String,
     control: &mut watch::Receiver<Control>,
 ) -> Result<Object, AbortCause> {
@@ -93,7 +94,7 @@ async fn exchange(
     let pipe = stdin.as_mut().ok_or_else(gone)?;
     let output_before = stdout.read_bytes();
     let feed = async { pipe.write_all(line.as_bytes()).await.is_ok() };
-    let deadline = shared.out_of_time(start.episode);
+    let deadline = clock.run_out();
     // The timer starts when the program has ended, as its last output still has to be read.
     let drained = tokio::time::sleep(config.time_limit);
     tokio::pin!(feed, deadline, drained);
@@ -102,9 +103,7 @@ async fn exchange(
         let line = tokio::select! {
             biased;
             cause = stopped(control) => return Err(cause),
-            () = &mut deadline => {
-                return Err(AbortCause::TimeLimit { limit: config.time_limit, stderr: Default::default() });
-            }
+            cause = &mut deadline => return Err(cause),
             ok = &mut feed, if !fed => match ok {
                 true => {
                     fed = true;
@@ -123,19 +122,23 @@ async fn exchange(
         let report = |reason| AbortCause::Report { reason, stderr: Default::default() };
         match line {
             Some(Line::Text(text)) if text.trim_start().starts_with('{') => {
-                let object = parse_object(&text).map_err(report)?;
+                let object = parse_object(&text, secrets).map_err(report)?;
                 let expected = start.episode;
                 return match object.get("episode") {
                     Some(Value::String(got)) if *got == expected.to_string() => Ok(object),
                     got => {
-                        let got = got.map_or("nothing".into(), |v| shown(&v.to_string()));
+                        let got = got.map_or("nothing".into(), |v| shown_line(&v.to_string(), secrets));
                         Err(AbortCause::WrongEpisode { expected, got })
                     }
                 };
             }
             Some(Line::TooLong { len_bytes, head }) if head.starts_with('{') => {
                 let limit_bytes = LINE_LEN_BYTES_MAX;
-                return Err(report(ReportError::TooLong { limit_bytes, got_bytes: len_bytes, head: shown(&head) }));
+                return Err(report(ReportError::TooLong {
+                    limit_bytes,
+                    got_bytes: len_bytes,
+                    head: shown_line(&head, secrets),
+                }));
             }
             Some(Line::End) => return Err(gone()),
             // Other lines are the program's log.
@@ -149,7 +152,7 @@ async fn exchange(
 }
 
 /// Returns when an idle worker can no longer be used, with the reason.
-pub(crate) async fn idle(worker: &mut Process) -> String {
+pub(crate) async fn idle(worker: &mut Process, secrets: &Secrets) -> String {
     loop {
         let line = tokio::select! {
             biased;
@@ -158,7 +161,7 @@ pub(crate) async fn idle(worker: &mut Process) -> String {
         };
         match line {
             Some(Line::Text(text)) if text.trim_start().starts_with('{') => {
-                return format!("it wrote a result although it has no episode: {}", shown(&text));
+                return format!("it wrote a result although it has no episode: {}", shown_line(&text, secrets));
             }
             Some(Line::End) => return "it ended, or closed its output".into(),
             Some(Line::Text(_) | Line::TooLong { .. }) | None => {}
@@ -195,7 +198,7 @@ mod tests {
     fn a_line_for_a_worker_is_json_with_the_task_as_it_stands() {
         let line = episode_line(&start(r#"{"id":"a","x":1.10}"#)).unwrap();
         assert!(line.ends_with("}\n") && line.contains(r#""task":{"id":"a","x":1.10},"#), "{line}");
-        let object = parse_object(&line).unwrap();
+        let object = parse_object(&line, &Secrets::default()).unwrap();
         assert_eq!(object["api_key"], "k\"ey");
         assert_eq!(object["seed"], u64::MAX);
         assert_eq!(object["purpose"], "eval");

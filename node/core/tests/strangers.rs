@@ -12,7 +12,6 @@ use starling_core::client::{Claimed, Client, ClientConfig, CompletionEvent, Gene
 use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{ControlEntry, JobEnd};
-use starling_protocol::episode::AgentFailure;
 use starling_protocol::job::{EvaluateSpec, JobSpec, Sampling};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::penalties::Penalties;
@@ -495,7 +494,7 @@ async fn a_volunteer_on_trial_that_makes_agents_fail_is_suspended_and_the_agent_
     let tried = episodes.iter().find(|a| a.seed % 4 == 0).unwrap();
     assert_eq!(training.answer(&client, request(Some(tried), 0, 4)).await, Ok(4));
     for _ in 0..20 {
-        world.as_node(id(99), client.agent_failed(tried.episode, AgentFailure::Error, "exit code 1".into())).await;
+        assert!(world.as_node(id(99), client.blame_volunteers(tried.episode)).await, "it counts against nobody else");
     }
     let status = world.as_node(id(99), core.status_at_leader(&model())).await.unwrap();
     assert_eq!(status.volunteers[0].suspension.map(|it| it.fault), Some(Fault::Agent));

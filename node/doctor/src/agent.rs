@@ -44,7 +44,7 @@ fn judge_trial(trial: &Trial, has_own_task: bool) -> Outcome {
                 false => "Run it by hand, or try it with your own task: `starling doctor job.toml --agent …`.",
             };
             let what = format!("the agent failed at one task; it {called}");
-            Outcome::Fault(Finding::new(Fault::AgentFails, what, "its episodes would be lost", remedy).saying(message))
+            Outcome::Fault(Finding::new(Fault::AgentFails, what, "its episodes would fail", remedy).saying(message))
         }
     }
 }
@@ -54,11 +54,11 @@ fn judge_stats(stats: &RunnerStats) -> Outcome {
     match &stats.last_failure {
         // One in three is more than bad luck.
         Some(message) if aborted * 2 >= stats.ended.max(1) => {
-            let what = format!("{aborted} of {} episodes of this node's agent were lost", aborted + stats.ended);
+            let what = format!("{aborted} of {} episodes of this node's agent failed", aborted + stats.ended);
             let remedy =
                 "Fix the agent and restart the node, or deploy it again: `starling status` shows the failure in full.";
-            let effect = "their tasks are run again, here or elsewhere";
-            Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(message))
+            let effect = "they count against the model if it had answered, and are otherwise run again";
+            Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(&message.to_string()))
         }
         _ if stats.ended == 0 => Outcome::NotMeasured("this node's agent has ended no episode yet".into()),
         _ => Outcome::Fine(format!("{} episodes ended, {aborted} lost", stats.ended)),

@@ -6,8 +6,8 @@ use axum::response::Response;
 use futures::Stream;
 use futures::stream::BoxStream;
 use starling_protocol::assignment::Assignment;
+use starling_protocol::cause::{AbortKind, Cause};
 pub use starling_protocol::completion::CompletionEvent;
-use starling_protocol::episode::AgentFailure;
 use starling_protocol::image::Image;
 use starling_protocol::rollout::Rollout;
 pub use starling_protocol::rollout::SealError;
@@ -146,9 +146,12 @@ pub trait Backend: Send + Sync + 'static {
     /// ids in order, once as many nodes as the assignment asks hold them durably, each node all or none. The gateway
     /// lets it run to its end even if the caller goes away.
     async fn seal(&self, rollouts: Vec<Rollout>) -> Result<Vec<RolloutId>, SealError>;
-    /// Tells the leader that the agent failed an episode, which is given back next.
-    async fn agent_failed(&self, _episode: EpisodeId, _failure: AgentFailure, _cause: &str) {}
-
+    /// Tells the leader why an episode has failed, which is given back next.
+    async fn report_failure(&self, _episode: EpisodeId, _kind: AbortKind, _cause: Cause) {}
+    /// Holds an agent's failure against the volunteers that sampled for it. Returns whether it counts against them alone.
+    async fn blame_volunteers(&self, _episode: EpisodeId) -> bool {
+        false
+    }
     /// Gives back an episode that will not end here.
     async fn abort(&self, assignment: &Assignment, cause: String);
     /// Whether the episode's lease still belongs to this node.

@@ -115,14 +115,20 @@ impl Calls {
     ///
     /// Cancel-safe: a frame is taken in as soon as it is there.
     pub(crate) async fn advance(&mut self) -> Result<Progress, ApiError> {
-        if let [call] = &mut self.list[..] {
-            call.advance().await?;
+        let advanced = if let [call] = &mut self.list[..] {
+            call.advance().await
         } else {
             let going = self.list.iter_mut().filter(|c| !c.is_complete());
             let any: Vec<_> = going.map(|call| call.advance().boxed()).collect();
-            if !any.is_empty() {
-                futures::future::select_all(any).await.0?;
+            if any.is_empty() { Ok(()) } else { futures::future::select_all(any).await.0 }
+        };
+        if let Err(error) = advanced {
+            // A stream has sent its status already, so no layer above sees this failure.
+            let first = &self.list[0];
+            if let Some(call) = first.recording.as_ref().map(|it| &it.in_flight).or(first.waiting.as_ref()) {
+                call.episode().state().history.has_mesh_failed |= error.status.is_server_error();
             }
+            return Err(error);
         }
         if !self.list.iter().all(Call::is_complete) {
             return Ok(Progress::More);
@@ -386,6 +392,8 @@ impl Call {
             };
             let cut_by = self.shortened_by.filter(|_| end.finish == FinishReason::Length);
             state.history.note_completion(answer.sampled.tokens.len(), cut_by);
+            state.history.is_cut_by_job |=
+                end.finish == FinishReason::Length && self.request.max_tokens == episode.assignment.sampling.max_tokens;
             let mut sampled = std::mem::take(&mut answer.sampled);
             sampled.grammar = self.request.stored_grammar();
             let message = answer.canonical();

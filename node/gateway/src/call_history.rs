@@ -3,6 +3,10 @@
 use crate::api::ApiError;
 use axum::http::StatusCode;
 use starling_protocol::episode::{EpisodeBudget, EpisodeEnd};
+use std::time::{Duration, Instant};
+
+/// An agent that fails this soon after a completion has failed at it, and did not lose patience with its other calls.
+const REACTION_TIME_MAX: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Default)]
 pub(crate) struct CallHistory {
@@ -14,6 +18,10 @@ pub(crate) struct CallHistory {
     /// The limit that refused a call or cut off a completion, unless another call was accepted since. An agent that
     /// shortens its history after an overflow and goes on has not ended at a limit.
     pub(crate) limit: Option<EpisodeEnd>,
+    /// Whether `sampling.max_tokens` has cut off a completion, and no other call was accepted since.
+    pub(crate) is_cut_by_job: bool,
+    /// The time of the last completion, unless another call was accepted since.
+    answered_at: Option<Instant>,
     /// Whether a call has failed through no fault of its own, and no other was accepted since.
     pub(crate) has_mesh_failed: bool,
     /// The tool calls that could not be parsed; `None` until a completion has been offered tools.
@@ -52,17 +60,24 @@ impl CallHistory {
     pub(crate) fn note_accepted(&mut self, completions: u32) {
         self.turns += completions;
         self.limit = None;
+        self.is_cut_by_job = false;
+        self.answered_at = None;
         self.has_mesh_failed = false;
     }
 
     /// Gives back the turns of an accepted call that failed, or for which the agent stopped waiting.
     pub(crate) fn note_unanswered(&mut self, completions: u32) {
         self.turns -= completions;
-        self.has_mesh_failed = true;
+        self.has_mesh_failed |= !self.was_just_answered();
+    }
+
+    pub(crate) fn was_just_answered(&self) -> bool {
+        self.answered_at.is_some_and(|at| at.elapsed() < REACTION_TIME_MAX)
     }
 
     pub(crate) fn note_completion(&mut self, tokens: usize, cut_by: Option<EpisodeEnd>) {
         self.tokens = self.tokens.saturating_add(u32::try_from(tokens).unwrap_or(u32::MAX));
         self.limit = self.limit.or(cut_by);
+        self.answered_at = Some(Instant::now());
     }
 }

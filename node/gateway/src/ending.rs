@@ -8,11 +8,12 @@ use crate::gateway::{AbortError, EndError, Gateway};
 use crate::http::Replies;
 use crate::message_log::MessageLog;
 use starling_protocol::assignment::Purpose;
+use starling_protocol::cause::{AbortKind, Cause};
 use starling_protocol::collection::CALLERS_SET;
-use starling_protocol::episode::{AgentFailure, EpisodeEnd, EpisodeOutcome};
+use starling_protocol::episode::{EpisodeEnd, EpisodeOutcome};
 use starling_protocol::ids::{NAME_LEN_BYTES_MAX, TaskRef};
 use starling_protocol::reward::Reward;
-use starling_protocol::rollout::Rollout;
+use starling_protocol::rollout::{CAUSE_LEN_BYTES_MAX, Rollout};
 use starling_protocol::timeline::TimelineTree;
 use starling_protocol::{EpisodeId, RolloutId};
 use std::collections::BTreeMap;
@@ -79,7 +80,7 @@ impl Gateway {
         &self,
         episode: &Arc<Episode>,
         task_id: String,
-        EpisodeOutcome { reward, unscored, masked, end }: EpisodeOutcome,
+        EpisodeOutcome { reward, unscored, masked, end, mut cause, metric_weights }: EpisodeOutcome,
         metrics: BTreeMap<String, f32>,
     ) -> Result<RolloutId, EndError> {
         let backend = &self.0.backend;
@@ -103,7 +104,9 @@ impl Gateway {
             Some(EpisodeEnd::Context) if end == Some(EpisodeEnd::MaxTokens) => Some(EpisodeEnd::Context),
             limit => end.or(limit).filter(|end| *end != EpisodeEnd::Done),
         };
+        cause.truncate(cause.floor_char_boundary(CAUSE_LEN_BYTES_MAX));
         for rollout in &mut rollouts {
+            rollout.cause.clone_from(&cause);
             rollout.unscored = unscored;
             rollout.masked = masked;
             rollout.end = Some(end.unwrap_or(rollout.end()));
@@ -115,6 +118,7 @@ impl Gateway {
         if let Some((own, others)) = rollouts.split_first_mut() {
             own.task.id = task_id;
             own.metrics.extend(metrics);
+            own.metric_weights = metric_weights;
             for other in others {
                 let cut = task.ceil_char_boundary(task.len().saturating_sub(NAME_LEN_BYTES_MAX));
                 other.task = TaskRef { set: CALLERS_SET.into(), index: 0, id: task[cut..].to_owned() };
@@ -191,21 +195,34 @@ impl Gateway {
         Ok((played, rollouts))
     }
 
-    /// Whether an episode whose agent program has failed is to be ended without a reward, instead of being retried.
+    /// Whether an episode whose agent has failed or is silent has reached a limit, and is to be ended without a reward.
     ///
     /// A training task with an overlong first prompt is retried, so that the leader parks it and shows the cause.
-    #[must_use]
-    pub fn ends_without_reward(&self, id: EpisodeId) -> bool {
+    pub(crate) fn ends_without_reward(&self, id: EpisodeId) -> bool {
         self.whole(id).is_some_and(|episode| {
             episode.reached_limit().is_some_and(|end| end.is_limit() || episode.assignment.purpose != Purpose::Train)
         })
     }
 
-    /// Tells the leader that the agent has failed an episode, which the caller aborts next.
-    pub async fn report_failure(&self, id: EpisodeId, failure: AgentFailure, cause: &str) {
-        let may_blame_model = self.whole(id).is_some_and(|episode| episode.may_blame_model());
-        let failure = if may_blame_model { failure } else { AgentFailure::Infrastructure };
-        self.0.backend.agent_failed(id, failure, cause).await;
+    /// The end with which an episode counts after this `failure` of its agent, an error or a timeout. Without one, the
+    /// model cannot have caused the failure: the leader has been told its `cause`, and the caller aborts the episode.
+    pub async fn end_after_failure(&self, id: EpisodeId, failure: EpisodeEnd, cause: Cause) -> Option<EpisodeEnd> {
+        let episode = self.whole(id).filter(|episode| episode.state().stage == Stage::Open)?;
+        if self.ends_without_reward(id) {
+            return episode.reached_limit();
+        }
+        let is_of_model = episode.may_blame_model();
+        let limit = episode.limit_of_crash().filter(|_| failure == EpisodeEnd::Error);
+        if is_of_model && limit.is_some() {
+            return limit;
+        }
+        if self.0.backend.blame_volunteers(id).await {
+            return None;
+        }
+        if !is_of_model {
+            self.0.backend.report_failure(id, AbortKind::Agent, cause).await;
+        }
+        is_of_model.then_some(failure)
     }
 
     /// Gives an episode up. Running calls end with an error. A second abort changes nothing.
@@ -248,6 +265,7 @@ impl Gateway {
             state.responses = ResponseStore::default();
             state.replies = Replies::default();
             state.output = String::new();
+            state.secrets = Arc::default();
         }
         episode.closed.send_replace(true);
         self.0.episodes().over(episode.id(), self.0.backend.now());

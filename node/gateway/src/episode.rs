@@ -15,6 +15,7 @@ use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::ids::NAME_LEN_BYTES_MAX;
 use starling_protocol::image::Images;
 use starling_protocol::role::RoleSpec;
+use starling_protocol::secrets::Secrets;
 use starling_protocol::timeline::TimelineTree;
 use starling_protocol::{EpisodeId, EpisodeKey, RolloutId, Timestamp};
 use std::collections::{HashMap, VecDeque};
@@ -23,8 +24,7 @@ use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::watch;
 
-/// Prefix of every episode key.
-pub(crate) const KEY_PREFIX: &str = "sk-starling-";
+pub(crate) use starling_protocol::secrets::EPISODE_KEY_PREFIX as KEY_PREFIX;
 
 /// A key of 32 random bytes in hexadecimal, which nobody can guess.
 pub(crate) fn new_key() -> EpisodeKey {
@@ -85,6 +85,8 @@ pub(crate) struct EpisodeState {
     pub(crate) replies: Replies,
     /// The end of the agent program's output.
     pub(crate) output: String,
+    /// What its client has given the agent, and no prompt may contain.
+    pub(crate) secrets: Arc<Secrets>,
 }
 
 #[derive(Debug)]
@@ -145,6 +147,7 @@ impl Episode {
                 responses: ResponseStore::default(),
                 replies: Replies::default(),
                 output: String::new(),
+                secrets: Arc::default(),
             }),
         }
     }
@@ -196,13 +199,20 @@ impl Episode {
         (limit == EpisodeEnd::Context).then_some(EpisodeEnd::PromptTooLong)
     }
 
+    /// The limit as which a crash of the agent counts now. SDKs raise an exception at a completion that is cut off.
+    pub(crate) fn limit_of_crash(&self) -> Option<EpisodeEnd> {
+        let is_cut = || self.members().any(|member| member.state().history.is_cut_by_job) && self.may_blame_model();
+        self.reached_limit().or_else(|| is_cut().then_some(EpisodeEnd::MaxTokens))
+    }
+
     pub(crate) fn has_mesh_failed(&self) -> bool {
         self.members().any(|member| member.state().history.has_mesh_failed)
     }
 
     /// Whether a completion can be the reason why the agent has failed.
     pub(crate) fn may_blame_model(&self) -> bool {
-        self.has_completions() && !self.has_mesh_failed() && !self.awaits_model()
+        let was_just_answered = || self.members().any(|member| member.state().history.was_just_answered());
+        self.has_completions() && !self.has_mesh_failed() && (!self.awaits_model() || was_just_answered())
     }
 
     pub(crate) fn id(&self) -> EpisodeId {

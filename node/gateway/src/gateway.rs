@@ -8,9 +8,10 @@ use crate::one_to_many::Judge;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
 use starling_protocol::assignment::Assignment;
-use starling_protocol::episode::EpisodeOutcome;
+use starling_protocol::episode::{EpisodeEnd, EpisodeOutcome};
 use starling_protocol::rollout::OUTPUT_LEN_BYTES_MAX;
 use starling_protocol::roster::Level;
+use starling_protocol::secrets::Secrets;
 use starling_protocol::{EpisodeId, EpisodeKey, Hash, JobId, RolloutId, Timestamp};
 use std::collections::{BTreeMap, HashMap};
 use std::fmt;
@@ -181,6 +182,10 @@ pub struct EpisodeInfo {
     pub awaits_model: bool,
     /// Whether the latest call was accepted and then got no completion.
     pub last_call_failed: bool,
+    /// Whether a failure of the agent would count against the model now.
+    pub may_blame_model: bool,
+    /// The limit as which a crash of the agent would count now.
+    pub limit: Option<EpisodeEnd>,
     /// Milliseconds since the epoch.
     pub started: Timestamp,
     /// Milliseconds since the epoch.
@@ -384,6 +389,13 @@ impl Gateway {
         }
     }
 
+    /// Has these `secrets` redacted in the episode's prompts, which its rollout stores.
+    pub fn keep_out(&self, episode: EpisodeId, secrets: Arc<Secrets>) {
+        if let Some(episode) = self.0.episodes().get(episode) {
+            episode.state().secrets = secrets;
+        }
+    }
+
     /// Whether the episode has a call under way to a model of the mesh.
     #[must_use]
     pub fn awaits_model(&self, episode: EpisodeId) -> bool {
@@ -457,6 +469,7 @@ impl Gateway {
 
 pub(crate) fn info(gateway: &Gateway, episode: &Episode) -> EpisodeInfo {
     let last_call_failed = episode.has_mesh_failed();
+    let (may_blame_model, limit) = (episode.may_blame_model(), episode.limit_of_crash());
     let is_leased = gateway.has_all_leases(episode);
     let state = episode.state();
     // Calls are refused as soon as the lease is lost, so the episode must not look open until `reap` aborts it.
@@ -481,6 +494,8 @@ pub(crate) fn info(gateway: &Gateway, episode: &Episode) -> EpisodeInfo {
         in_flight: episode.in_flight.load(Ordering::Relaxed),
         awaits_model: episode.awaits_model(),
         last_call_failed,
+        may_blame_model,
+        limit,
         started: episode.started,
         last_activity: state.last_activity,
     }

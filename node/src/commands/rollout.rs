@@ -62,6 +62,9 @@ fn shown(details: &RolloutDetails) -> String {
         out += &format!("turn {i:<4} timeline {}, {tokens} after {}{more}\n", turn.timeline, turn.prompt_len);
     }
     out.extend(details.fork_causes.iter().map(|(cause, n)| format!("forks     {n} {cause}\n")));
+    if !r.cause.is_empty() {
+        out += &format!("cause     {}\n", r.cause);
+    }
     if !r.output.is_empty() {
         out += &format!("\nthe agent wrote\n{}\n", r.output);
     }

@@ -239,6 +239,24 @@ fn a_bundle_that_always_fails_is_withdrawn_within_twenty_episodes_whatever_the_f
 }
 
 #[test]
+fn crashes_at_a_weak_model_s_answers_withdraw_only_a_bundle_that_never_works_or_is_worse_than_the_former() {
+    let crashes_until_withdrawn = |former_ended, own_ended, end| {
+        let mut leader = Leader::new(deployed(&["a", "b"]), &[ALICE]);
+        leader.ended("a", former_ended);
+        leader.ended("b", own_ended);
+        (1..500).find(|_| {
+            let failure = Failure { node: ALICE, at: Timestamp(0), cause: "Traceback".into() };
+            leader.trials.note_failed_after_completion(id("b"), end, failure, &leader.state);
+            leader.trials.verdict(&leader.state).is_some()
+        })
+    };
+    use crate::episode::EpisodeEnd::{Error, MaxTokens, MaxTurns, Timeout};
+    assert_eq!([Error, Timeout, MaxTokens].map(|end| crashes_until_withdrawn(0, 0, end)), [17, 17, 81].map(Some));
+    assert_eq!([Error, MaxTokens].map(|end| crashes_until_withdrawn(0, 1, end)), [None, None]);
+    assert_eq!([Error, MaxTokens, MaxTurns].map(|end| crashes_until_withdrawn(100, 1, end)), [Some(4), None, None]);
+}
+
+#[test]
 fn a_failure_rate_that_did_not_rise_withdraws_nothing() {
     let mut leader = Leader::new(deployed(&["a", "b"]), &[ALICE, BOB]);
     for n in 0..2000_usize {

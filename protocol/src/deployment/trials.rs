@@ -15,6 +15,7 @@
 //! rates above 40 % count as 40 %, and so does the unknown rate before the first bundle.
 
 use super::{BundleId, Deployments, WHY_LEN_BYTES_MAX};
+use crate::episode::EpisodeEnd;
 use crate::ids::NodeId;
 use crate::time::Timestamp;
 use schemars::JsonSchema;
@@ -31,6 +32,8 @@ const USUAL: (f64, f64) = (0.05, 0.4);
 pub(super) const PROVED_AFTER: u64 = 1000;
 /// Episodes after which a canary is promoted, if its failures do not speak against it.
 const PROMOTED_AFTER: u64 = 20;
+/// Crashes at a token limit that a bundle may have before it first ends an episode: a model may ramble nine times in ten.
+const CUT_OFF_MAX: u64 = 64;
 /// A node counts as running deployed agents for this long after it asked for episodes.
 const RUNS_FOR: Duration = Duration::from_secs(60);
 /// Most bundles with a tally: those that a model keeps, and a few whose last episodes still run.
@@ -127,6 +130,30 @@ impl Trials {
             *accused += more;
             tally.sum += more;
         }
+        tally.newest_failure = Some(failure);
+    }
+
+    /// Records an episode that failed after a completion. A weak model causes many of those, so they speak against a bundle
+    /// only if it has never ended an episode, or if the former bundle shows that the model does better.
+    pub fn note_failed_after_completion(
+        &mut self,
+        bundle: BundleId,
+        end: EpisodeEnd,
+        mut failure: Failure,
+        deployments: &Deployments,
+    ) {
+        let is_comparable = self.usual_rate(deployments, bundle) < USUAL.1;
+        let tally = self.tally(bundle);
+        let has_never_worked = tally.ended == 0;
+        let counts = match end {
+            EpisodeEnd::MaxTokens => has_never_worked && tally.failed >= CUT_OFF_MAX,
+            _ => end.is_failure() && (is_comparable || has_never_worked),
+        };
+        if counts {
+            return self.note_failed(bundle, failure, deployments);
+        }
+        failure.cause.truncate(failure.cause.floor_char_boundary(WHY_LEN_BYTES_MAX));
+        tally.failed += 1;
         tally.newest_failure = Some(failure);
     }
 

@@ -92,6 +92,8 @@ impl Ledger {
     /// Decides on a verified rollout. Any node may deliver it, and more than once.
     pub fn handle_rollout(&mut self, verified: VerifiedRollout) -> Admission {
         let client = verified.rollout.gateway;
+        let failure = verified.rollout.failure().map(|cause| (verified.rollout.task.clone(), cause));
+        let end = verified.rollout.end();
         let admission = self.admit(verified);
         match &admission {
             Admission::Accepted => {
@@ -100,7 +102,13 @@ impl Ledger {
                     self.leases.mark_tried(client);
                 }
                 self.untrusted.note_accepted(client);
-                self.outcomes.note_accepted();
+                match failure {
+                    Some((task, cause)) if self.outcomes.is_failure(end) => {
+                        self.outcomes.note_failed(self.now, client, task, &cause)
+                    }
+                    Some(_) => {}
+                    None => self.outcomes.note_accepted(),
+                }
             }
             Admission::Ignored(_) => self.counts.ignored += 1,
             Admission::Invalid(_) => self.counts.invalid += 1,

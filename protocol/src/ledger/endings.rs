@@ -1,10 +1,11 @@
 //! Leases that end without a rollout: they expire, their client gives them back, or their agent fails.
 
 use super::Ledger;
-use super::state::failures::{CANNOT_BE_RUN, ENVIRONMENT_UNAVAILABLE, FailingShare, Failures};
+use super::state::failures::{FailingShare, Failures};
 use super::state::groups::OpenGroup;
 use super::state::leases::{Lease, LeaseTarget};
-use crate::episode::AgentFailure;
+use crate::cause::{AbortKind, Cause};
+use crate::episode::EpisodeEnd;
 use crate::ids::{EpisodeId, GroupId, NodeId};
 use crate::mix::ParkedTask;
 use crate::planted::{self, Bug};
@@ -112,14 +113,6 @@ impl Ledger {
         true
     }
 
-    /// [`Ledger::handle_abort`] with the client's `cause`. If the cause is a failure, the status shows it.
-    pub fn handle_given_up(&mut self, client: NodeId, episode: EpisodeId, cause: &str) -> bool {
-        if cause.starts_with(ENVIRONMENT_UNAVAILABLE) || cause.contains(CANNOT_BE_RUN) {
-            self.note_failure(client, episode, cause);
-        }
-        self.handle_abort(client, episode)
-    }
-
     /// Takes back an episode that cannot train because a volunteer's completion in it was lost. Returns when the
     /// episode was leased.
     pub fn handle_spoiled(&mut self, client: NodeId, episode: EpisodeId) -> Option<Timestamp> {
@@ -134,11 +127,10 @@ impl Ledger {
         Some(self.leases.get_of(client, episode)?.since)
     }
 
-    /// Counts an agent's failure beside the score of its step or evaluation, unless the model cannot have caused it. Call
-    /// it before [`Ledger::handle_agent_failure`], after which a repeated report is not counted.
-    pub fn count_failure(&mut self, client: NodeId, episode: EpisodeId, failure: AgentFailure) {
-        let lease = self.leases.get_of(client, episode).filter(|lease| !lease.has_failed);
-        let Some((lease, end)) = lease.zip(failure.end()) else { return };
+    /// Counts a run that the leader has stopped waiting for beside the score of its step or evaluation.
+    pub(super) fn count_timeout(&mut self, client: NodeId, episode: EpisodeId) {
+        let Some(lease) = self.leases.get_of(client, episode).filter(|lease| !lease.has_failed) else { return };
+        let end = EpisodeEnd::Timeout;
         let LeaseTarget::Eval(number) = lease.target else { return self.outcomes.count_training_failure(end) };
         // An agent that has never ended an episode is broken, and the evaluation waits until it is repaired.
         let has_agent_worked = self.counts.accepted > 0 || self.job.steps > 0;
@@ -147,10 +139,19 @@ impl Ledger {
         }
     }
 
-    /// Notes that the agent failed an episode, which its client will give back. Returns the task if it is parked for
-    /// that. Failures with other causes are not reported here, and their episodes are tried again without a limit.
-    pub fn handle_agent_failure(&mut self, client: NodeId, episode: EpisodeId, cause: &str) -> Option<&ParkedTask> {
+    /// Notes the failure of an episode that its client will give back. Returns the task if it is parked for that, which
+    /// only the agent's own failures can cause: other episodes are tried again without a limit.
+    pub fn handle_failure(
+        &mut self,
+        client: NodeId,
+        episode: EpisodeId,
+        kind: AbortKind,
+        cause: &Cause,
+    ) -> Option<&ParkedTask> {
         self.note_failure(client, episode, cause);
+        if kind != AbortKind::Agent {
+            return None;
+        }
         let id = self.leases.get_of(client, episode)?.group()?;
         self.groups.update(id, |group| group.failures += 1)?;
         let group = &self.groups[id];
@@ -160,12 +161,12 @@ impl Ledger {
             return None;
         }
         let group = self.close_group(id)?;
-        self.park(group, failures, cause);
+        self.park(group, failures, &cause.gist());
         self.mix.recently_parked().next_back()
     }
 
     /// Notes a failed episode for the status. A repeated report counts once.
-    fn note_failure(&mut self, client: NodeId, episode: EpisodeId, cause: &str) {
+    fn note_failure(&mut self, client: NodeId, episode: EpisodeId, cause: &Cause) {
         let Some(lease) = self.leases.get_of(client, episode).filter(|lease| !lease.has_failed) else { return };
         let task = self.task_ref_of(lease.target);
         self.leases.mark_failed(episode);

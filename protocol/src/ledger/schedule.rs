@@ -125,6 +125,7 @@ impl Ledger {
     pub fn note_running(&mut self, client: NodeId, episode: EpisodeId, time_limit: Duration) {
         let Some(lease) = self.leases.get_of(client, episode) else { return };
         let Some(set) = lease.set.filter(|_| self.job.spec.straggler_timeout_s.is_none()) else { return };
+        let time_limit = time_limit.max(self.job.spec.episode.budget.time_limit().unwrap_or_default());
         let limit = self.stragglers.running_limit(set) + time_limit;
         // A report holds for a while, so that a long episode survives a short outage. That while grows with the episode's
         // age, or agents that keep failing at once would hold up their step.

@@ -9,7 +9,6 @@ use super::claims::{CLAIM_MAX, Claimant};
 use super::state::leases::{Lease, LeaseTarget};
 use crate::assignment::{Assignment, HeldLease};
 use crate::collection::CollectionRule;
-use crate::episode::AgentFailure;
 use crate::ids::{EpisodeId, NodeId};
 use crate::planted::{self, Bug};
 use crate::time::Timestamp;
@@ -126,7 +125,7 @@ impl Ledger {
         second.seed = shared_seed.unwrap_or(second.seed);
         self.counts.hedged += 1;
         if let Some(client) = timed_out_on {
-            self.count_failure(client, first, AgentFailure::Timeout);
+            self.count_timeout(client, first);
         }
         Some(second)
     }

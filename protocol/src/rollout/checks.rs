@@ -25,6 +25,12 @@ impl Rollout {
         if self.output.len() > OUTPUT_LEN_BYTES_MAX {
             return Err(self.field("output", "at most 16 KiB", self.output.len()));
         }
+        if self.cause.len() > super::CAUSE_LEN_BYTES_MAX {
+            return Err(self.field("cause", "at most 4 KiB", self.cause.len()));
+        }
+        if let Some((name, weight)) = self.metric_weights.iter().find(|(_, it)| !it.is_finite() || **it <= 0.0) {
+            return Err(self.field(format!("metric_weights.{name}"), "a finite number above 0", weight));
+        }
         let agents: Vec<&str> = self.turns.iter().map(|t| t.agent.as_str()).collect();
         if let Err((expected, got)) = self.reward.check(&agents) {
             return Err(self.field(

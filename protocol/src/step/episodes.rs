@@ -14,16 +14,16 @@ pub type EndCounts = BTreeMap<EpisodeEnd, u64>;
 /// How some episodes ended, and how long they were.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct EpisodeStats {
-    /// The number of episodes with a rollout. It leaves out the ends `timeout` and `error`, which are retried.
+    /// The number of episodes with a rollout. The `ends` also count those that the leader stopped waiting for and retried.
     pub episodes: u64,
-    /// The number of episodes with each end that occurred, `timeout` and `error` included.
+    /// The number of episodes with each end that occurred.
     #[schemars(with = "BTreeMap<String, u64>")]
     pub ends: EndCounts,
     /// Episodes that have no reward, and are in no mean.
     pub unscored: u64,
     /// Episodes that got no gradient because of `episode.mask`, or because their agent asked for that.
     pub masked: u64,
-    /// Episodes that reached a limit and got `limit_reward`.
+    /// Episodes that reached a limit or failed, and got `limit_reward`.
     pub limit_rewarded: u64,
     /// Episodes with at least one truncated completion.
     pub with_truncation: u64,
@@ -89,12 +89,17 @@ impl EpisodeStats {
         self.ended(EpisodeEnd::Error).saturating_add(self.ended(EpisodeEnd::Timeout))
     }
 
+    /// The number of those errors that were retried, and so are in no mean.
+    pub(crate) fn retried(&self) -> u64 {
+        self.runs() - self.episodes
+    }
+
     fn ended(&self, end: EpisodeEnd) -> u64 {
         self.ends.get(&end).copied().unwrap_or(0)
     }
 
     fn runs(&self) -> u64 {
-        self.episodes.saturating_add(self.errors())
+        self.ends.values().copied().fold(0, u64::saturating_add).max(self.episodes)
     }
 
     /// The share of the episodes that have a truncated completion.

@@ -37,23 +37,27 @@ pub struct RolloutFigures {
     completions: u64,
     tokens: u64,
     truncated: u64,
-    metrics: Vec<(String, f32)>,
-    agent_rewards: Vec<(String, f32)>,
+    metrics: Vec<(String, Weighted)>,
+    agent_rewards: Vec<(String, Weighted)>,
     turn_rewards: Vec<f32>,
 }
 
+/// A value and its weight in a mean.
+type Weighted = (f32, f32);
+
 impl From<&Rollout> for RolloutFigures {
     fn from(rollout: &Rollout) -> Self {
-        let bounded = |values: &BTreeMap<String, f32>| {
+        let bounded = |values: &BTreeMap<String, f32>, weights: &BTreeMap<String, f32>| {
+            let weight = |name| weights.get(name).copied().unwrap_or(1.0);
             let named =
                 values.iter().filter(|(name, _)| name.len() <= NAME_LEN_BYTES_MAX && *name != CLIENT_ACTIVE_METRIC);
-            named.take(NAMES_MAX).map(|(name, value)| (name.clone(), *value)).collect()
+            named.take(NAMES_MAX).map(|(name, value)| (name.clone(), (*value, weight(name)))).collect()
         };
-        let mut figures = Self { metrics: bounded(&rollout.metrics), ..Self::default() };
+        let mut figures = Self { metrics: bounded(&rollout.metrics, &rollout.metric_weights), ..Self::default() };
         match &rollout.reward {
             Reward::Episode(_) => {}
             Reward::Turns(rewards) => figures.turn_rewards.extend(rewards.iter().take(NAMES_MAX)),
-            Reward::Agents(rewards) => figures.agent_rewards = bounded(rewards),
+            Reward::Agents(rewards) => figures.agent_rewards = bounded(rewards, &BTreeMap::new()),
         }
         for turn in &rollout.turns {
             figures.completions += 1;
@@ -70,11 +74,11 @@ impl RolloutStats {
     pub fn of<'a>(rollouts: impl Iterator<Item = &'a RolloutFigures> + Clone, names_max: usize) -> Self {
         let sum = |of: fn(&RolloutFigures) -> u64| rollouts.clone().map(of).sum::<u64>();
         let completions = sum(|r| r.completions);
-        let named = |of: fn(&RolloutFigures) -> &[(String, f32)]| {
+        let named = |of: fn(&RolloutFigures) -> &[(String, Weighted)]| {
             let means = means(rollouts.clone().flat_map(of).map(|(name, value)| (name, *value)), names_max);
             means.map(|(name, mean)| (name.clone(), mean)).collect()
         };
-        let turns = rollouts.clone().flat_map(|r| r.turn_rewards.iter().copied().enumerate());
+        let turns = rollouts.clone().flat_map(|r| r.turn_rewards.iter().map(|reward| (*reward, 1.0)).enumerate());
         Self {
             completions,
             completion_length_mean: sum(|r| r.tokens) as f64 / completions.max(1) as f64,
@@ -102,14 +106,15 @@ impl RolloutStats {
 }
 
 /// The mean of each of the `most` keys that have the most values, in the order of the keys.
-fn means<K: Ord>(values: impl Iterator<Item = (K, f32)>, most: usize) -> impl Iterator<Item = (K, f64)> {
-    let mut sums = BTreeMap::<K, (f64, u64)>::new();
-    for (key, value) in values {
-        let (sum, count) = sums.entry(key).or_default();
-        *sum += f64::from(value);
+fn means<K: Ord>(values: impl Iterator<Item = (K, Weighted)>, most: usize) -> impl Iterator<Item = (K, f64)> {
+    let mut sums = BTreeMap::<K, (f64, f64, u64)>::new();
+    for (key, (value, weight)) in values {
+        let (sum, weights, count) = sums.entry(key).or_default();
+        *sum += f64::from(value) * f64::from(weight);
+        *weights += f64::from(weight);
         *count += 1;
     }
-    most_frequent(sums, most, |(_, count)| *count).into_iter().map(|(key, (sum, count))| (key, sum / count as f64))
+    most_frequent(sums, most, |(.., count)| *count).into_iter().map(|(key, (sum, weights, _))| (key, sum / weights))
 }
 
 /// The `most` entries with the highest counts; of equal ones, those with the lowest keys.

@@ -1,11 +1,11 @@
 //! Calls about one model to the members of its group: [`LeaderCall`] → [`LeaderReply`].
 
 use crate::assignment::{Assignment, SignedLease};
+use crate::cause::{AbortKind, Cause};
 use crate::codec::Verbatim;
 use crate::collection::CollectionStatus;
 use crate::control::ControlEntry;
 use crate::deployment::{BundleId, Offer};
-use crate::episode::AgentFailure;
 use crate::ids::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId, Term};
 use crate::lineage::{Branch, Lineage};
 use crate::meeting::BranchSummary;
@@ -130,16 +130,16 @@ pub enum JobAsk {
         /// The episodes, each with the cause in words.
         episodes: Vec<(EpisodeId, String)>,
     },
-    /// An agent failed an episode that the caller has leased, and will now give up.
+    /// An episode that the caller has leased has failed through no fault of the model.
     AgentFailed {
         /// The episode, whose lease the caller gives up next.
         episode: EpisodeId,
         /// The deployed agent that failed it; `None`: the client's own.
         bundle: Option<BundleId>,
-        /// The cause in words, with the end of the agent's standard error.
-        cause: String,
-        /// Whether the failure counts against the model, and as what.
-        failure: AgentFailure,
+        /// The cause in words.
+        cause: Cause,
+        /// Who is at fault.
+        kind: AbortKind,
     },
     /// Send me a part of the task's line of an episode that I have leased, and renew that lease.
     TaskLine {

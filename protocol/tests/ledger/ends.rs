@@ -3,8 +3,9 @@
 use super::support::{ALICE, claim, ledger, ledger_of_job, next_ledger, renew, rollout, spec};
 use starling_protocol::JobId;
 use starling_protocol::assignment::Assignment;
+use starling_protocol::cause::AbortKind;
 use starling_protocol::credit::Credit;
-use starling_protocol::episode::{AgentFailure, EpisodeEnd};
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::job::{EvaluateSpec, JobSpec};
 use starling_protocol::ledger::{Admission, Ledger};
 use starling_protocol::reward::Reward;
@@ -33,20 +34,16 @@ fn unscored(assignment: &Assignment, end: EpisodeEnd) -> VerifiedRollout {
     verified
 }
 
-fn fail(ledger: &mut Ledger, assignment: &Assignment, failure: AgentFailure) {
+fn fail(ledger: &mut Ledger, assignment: &Assignment, kind: AbortKind) {
     // A client repeats a report whose reply was lost.
     for _ in 0..2 {
-        ledger.count_failure(ALICE, assignment.episode, failure);
-        ledger.handle_agent_failure(ALICE, assignment.episode, "it failed");
+        ledger.handle_failure(ALICE, assignment.episode, kind, &"it failed".into());
     }
     assert!(ledger.handle_abort(ALICE, assignment.episode));
 }
 
 /// Runs the evaluation that is due, and returns the score of the set `b`.
-fn evaluate(
-    ledger: &mut Ledger,
-    mut run: impl FnMut(&Assignment) -> Result<VerifiedRollout, AgentFailure>,
-) -> EvalScore {
+fn evaluate(ledger: &mut Ledger, mut run: impl FnMut(&Assignment) -> Result<VerifiedRollout, AbortKind>) -> EvalScore {
     while let Some(assignment) = claim(ledger, ALICE, 1).pop() {
         match run(&assignment) {
             Ok(verified) => assert_eq!(ledger.handle_rollout(verified), Admission::Accepted),
@@ -76,7 +73,7 @@ fn an_overflow_trains_with_0_after_an_earlier_outlier_unless_the_job_sets_a_rewa
         let mut ledger = ledger(spec);
         train(&mut ledger, earlier);
         let given = claim(&mut ledger, ALICE, 2);
-        fail(&mut ledger, &given[1], AgentFailure::Timeout);
+        fail(&mut ledger, &given[1], AbortKind::Environment);
         let retry = claim(&mut ledger, ALICE, 1);
         ledger.handle_rollout(unscored(&given[0], EpisodeEnd::Context));
         ledger.handle_rollout(rollout(&retry[0], 1.0));
@@ -85,7 +82,7 @@ fn an_overflow_trains_with_0_after_an_earlier_outlier_unless_the_job_sets_a_rewa
         assert_eq!(group.rollouts[at].rollout.score(), Some(expected));
         assert!(matches!(group.advantages.unwrap()[at], Credit::Episode(..0.0)));
         let remark = ledger.take_episode_stats().remark().unwrap();
-        assert_eq!(remark, "1 of 3 episodes overflowed the context, 1 timed out");
+        assert_eq!(remark, "1 of 2 episodes overflowed the context");
     }
 }
 
@@ -165,7 +162,7 @@ fn a_number_is_compared_with_a_list() {
 #[test]
 fn a_score_counts_overflows_but_no_overlong_prompts_or_outages() {
     let score = evaluate(&mut ledger(evaluated()), |it| match (it.task.index, it.attempt) {
-        (_, 0) => Err(AgentFailure::Infrastructure),
+        (_, 0) => Err(AbortKind::Environment),
         (0, _) => Ok(rollout(it, 1.0)),
         (1, _) => Ok(unscored(it, EpisodeEnd::Context)),
         _ => Ok(unscored(it, EpisodeEnd::PromptTooLong)),
@@ -184,14 +181,65 @@ fn pass_all_is_the_chance_that_every_one_of_k_episodes_passes() {
 }
 
 #[test]
-fn a_version_does_not_win_by_crashing_its_agent() {
+fn crashes_and_timeouts_lower_the_score_and_never_pass() {
+    for (right, limit_reward, mean) in [(1.0, None, 0.5), (10.0, None, 5.0), (-1.0, Some(-3.0), -2.0), (0.0, None, 0.0)]
+    {
+        let mut spec = evaluated();
+        (spec.episode.limit_reward, spec.evaluate.pass_reward) = (limit_reward, right);
+        let mut ends = [None, Some(EpisodeEnd::Error), None, Some(EpisodeEnd::Timeout)].into_iter().cycle();
+        let score = evaluate(&mut ledger(spec), |it| {
+            Ok(ends.next().flatten().map_or_else(|| rollout(it, right), |end| unscored(it, end)))
+        });
+        assert!(score.samples == 12 && (score.mean - mean).abs() + (score.pass_at[&1] - 0.5).abs() < 1e-9, "{score:?}");
+        assert_eq!(score.remarks().collect::<String>(), "3 of 12 episodes timed out, 3 failed with an agent error");
+    }
+}
+
+#[test]
+fn a_failure_ranks_below_a_finished_episode_whatever_that_one_earned() {
+    for (right, end) in [(1.0, EpisodeEnd::Error), (0.0, EpisodeEnd::Timeout), (-1e9, EpisodeEnd::Error)] {
+        let mut ledger = ledger(small());
+        let given = claim(&mut ledger, ALICE, 2);
+        ledger.handle_rollout(unscored(&given[0], end));
+        ledger.handle_rollout(rollout(&given[1], right));
+        let group = ledger.take_batch().unwrap().groups.remove(0);
+        let at = group.rollouts.iter().position(|it| it.rollout.episode == given[0].episode).unwrap();
+        assert_eq!(group.rollouts[at].rollout.score(), Some(right.min(0.0)));
+        assert!(matches!(group.advantages.unwrap()[at], Credit::Episode(..0.0)), "{right}");
+    }
+}
+
+#[test]
+fn a_version_wins_neither_by_crashing_its_agent_nor_by_unscored_answers() {
+    for (right, end) in [(1.0, EpisodeEnd::Error), (1.0, EpisodeEnd::Done), (-1.0, EpisodeEnd::Error)] {
+        let mut ledger = ledger(evaluated());
+        // Of twelve episodes, so many are right, and so many have no reward. The others are wrong.
+        for (solved, failed) in [(1, 11), (7, if right > 0.0 { 0 } else { 5 }), (2, 10)] {
+            let mut number = 0;
+            evaluate(&mut ledger, |it| {
+                number += 1;
+                Ok(if number <= failed {
+                    unscored(it, end)
+                } else {
+                    rollout(it, right * f32::from(number <= failed + solved))
+                })
+            });
+            train(&mut ledger, right);
+        }
+        assert_eq!(ledger.job().best_evaluation().unwrap().version.steps(), 1, "{right} {end:?}");
+    }
+}
+
+#[test]
+fn evaluations_that_were_stored_without_their_unscored_episodes_keep_their_best() {
     let mut ledger = ledger(evaluated());
     evaluate(&mut ledger, |it| Ok(rollout(it, 0.6)));
     train(&mut ledger, 1.0);
-    let score =
-        evaluate(&mut ledger, |it| if it.attempt == 0 { Err(AgentFailure::Error) } else { Ok(rollout(it, 1.0)) });
-    assert_eq!((score.mean, score.episode_stats.unwrap().errors()), (1.0, 12));
-    assert_eq!(ledger.job().best_evaluation().unwrap().version.steps(), 0);
+    evaluate(&mut ledger, |it| Ok(if it.task.index == 0 { rollout(it, 1.0) } else { unscored(it, EpisodeEnd::Done) }));
+    let mut job = ledger.job().clone();
+    assert_eq!(job.best_evaluation().unwrap().version.steps(), 0);
+    job.evaluations.iter_mut().flat_map(|it| it.scores.values_mut()).for_each(|score| score.mean_with_unscored = None);
+    assert_eq!(job.best_evaluation().unwrap().version.steps(), 1);
 }
 
 #[test]
@@ -210,17 +258,10 @@ fn versions_are_compared_with_one_limit_reward() {
 }
 
 #[test]
-fn an_evaluation_ends_although_one_task_always_crashes_the_agent() {
-    let run = |it: &Assignment| if it.task.index == 2 { Err(AgentFailure::Error) } else { Ok(rollout(it, 1.0)) };
-    let score = evaluate(&mut ledger(evaluated()), run);
-    assert_eq!((score.samples, score.episode_stats.unwrap().errors()), (8, 48));
-}
-
-#[test]
 fn a_renewal_that_crosses_an_abort_does_not_block_an_evaluation() {
     let mut ledger = ledger(evaluated());
     let given = claim(&mut ledger, ALICE, 100);
-    fail(&mut ledger, &given[0], AgentFailure::Error);
+    fail(&mut ledger, &given[0], AbortKind::Agent);
     assert_eq!(renew(&mut ledger, 0, ALICE, &[&given[0]]), [given[0].episode]);
     assert_eq!(claim(&mut ledger, ALICE, 1)[0].purpose, given[0].purpose);
 }

@@ -3,6 +3,7 @@
 use super::support::{self, ALICE, claim, ledger, rollout, spec};
 use starling_protocol::advantage::AdvantageRule;
 use starling_protocol::assignment::Assignment;
+use starling_protocol::cause::AbortKind;
 use starling_protocol::control::JobState;
 use starling_protocol::credit::Credit;
 use starling_protocol::job::{JobSpec, Sampling, SetSettings, TaskSetSpec};
@@ -60,7 +61,7 @@ fn each_set_has_its_scheduled_share_however_slow_or_broken_it_is() {
         }));
         for (_, a) in running.extract_if(.., |(ends, _)| *ends <= now) {
             if a.task.set == "failing" && a.seed % 5 < 2 {
-                assert_eq!(l.handle_agent_failure(ALICE, a.episode, "it broke"), None);
+                assert_eq!(l.handle_failure(ALICE, a.episode, AbortKind::Agent, &"it broke".into()), None);
                 l.handle_abort(ALICE, a.episode);
             } else {
                 assert_eq!(l.handle_rollout(rollout(&a, (a.seed % 2) as f32)), Admission::Accepted);
@@ -122,7 +123,8 @@ fn a_task_that_no_agent_can_do_is_parked_and_its_set_held_back() {
                 assert_ne!(l.handle_rollout(rollout(&a, (a.seed % 2) as f32)), Admission::Invalid(String::new()));
                 continue;
             }
-            if let Some(parked) = l.handle_agent_failure(ALICE, a.episode, "no such tool").cloned() {
+            if let Some(parked) = l.handle_failure(ALICE, a.episode, AbortKind::Agent, &"no such tool".into()).cloned()
+            {
                 return parked;
             }
             l.handle_abort(ALICE, a.episode);

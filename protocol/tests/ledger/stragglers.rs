@@ -2,6 +2,7 @@
 
 use super::support::{ALICE, BOB, claim, ledger, renew, rollout, rollout_by, spec};
 use starling_protocol::assignment::Assignment;
+use starling_protocol::cause::AbortKind;
 use starling_protocol::job::{EvaluateSpec, JobSpec, TaskSetSpec};
 use starling_protocol::ledger::{Admission, ClaimReply, Ledger, Surplus};
 use starling_protocol::wire::WaitReason;
@@ -82,7 +83,7 @@ fn a_second_run_takes_over_unless_the_agent_has_failed_the_first() {
     for (who, a) in [(BOB, &second[0]), (ALICE, first[1])] {
         assert_eq!(l.handle_rollout(rollout_by(who, a, 0.5)), Admission::Accepted, "it has its place");
     }
-    l.handle_agent_failure(ALICE, first[2].episode, "time limit");
+    l.handle_failure(ALICE, first[2].episode, AbortKind::Agent, &"time limit".into());
     assert!(l.handle_abort(ALICE, first[2].episode) && !l.is_held(BOB, second[2].episode));
     let again = claim_at(&mut l, 12_000, BOB, 1).assignments;
     assert!(again[0].group == first[2].group && again[0].seed != first[2].seed);

@@ -671,6 +671,8 @@ fn audit_finds_episodes_that_ended_for_one_model_only(store: SharedStore) {
             grammars: Vec::new(),
             excluded_calls: Default::default(),
             message_log: Vec::new(),
+            cause: String::new(),
+            metric_weights: Default::default(),
             lease: None,
         };
         let sealed = rollout.seal(&Nobody).unwrap();

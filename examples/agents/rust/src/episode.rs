@@ -16,7 +16,7 @@ pub(crate) struct Outcome {
     pub(crate) metrics: BTreeMap<&'static str, f64>,
 }
 
-/// Runs an episode. An error means that there is no reward to report: the episode is given up and run again.
+/// Runs an episode. An error means that there is no reward to report, and that the episode fails.
 pub(crate) async fn run(client: &reqwest::Client, model: &Endpoint, task: &Task) -> Result<Outcome> {
     let (tools, turns_max) = match task.kind {
         Kind::Sums => (Value::Null, 1),

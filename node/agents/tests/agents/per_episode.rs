@@ -157,7 +157,7 @@ async fn a_reward_that_will_never_fit_is_the_agents_failure_and_a_lost_lease_is_
     assert_eq!(run.host.books().end_calls, 4, "none was sent again");
     let stats = run.stop().await.0;
     assert_eq!(stats.aborted, [("report", 4)].into());
-    let failure = stats.last_failure.unwrap();
+    let failure = stats.last_failure.unwrap().to_string();
     assert!(failure.contains("one number for each turn"), "{failure}");
     assert_eq!(stats.last_failure_pause, Some((0, Duration::from_millis(400))));
 
@@ -227,7 +227,7 @@ async fn a_program_that_does_not_exist_is_named_and_does_not_burn_the_queue() {
     let run = Run::start(PerEpisode, "", (1..=50).map(episode), |c| c.command = vec!["./no-such-agent".into()]);
     run.host.until("two aborts", |b| b.aborted.len() >= 2).await;
     tokio::time::sleep(Duration::from_millis(400)).await;
-    let failure = run.stats().last_failure.unwrap();
+    let failure = run.stats().last_failure.unwrap().to_string();
     assert!(failure.contains("/./no-such-agent` could not be started: No such file"), "{failure}");
     let (stats, _) = run.stop().await;
     assert!(stats.aborted["launch"] <= 5, "pauses of 0.1, 0.2, 0.4 s: {stats:?}");
@@ -256,4 +256,52 @@ async fn waits_for_the_model_do_not_count_against_the_time_limit() {
         .until("only the other is aborted", |b| b.ended.contains_key(&id(1)) && b.aborted.contains_key(&id(2)))
         .await;
     run.stop().await;
+}
+
+#[tokio::test]
+async fn the_job_s_time_limit_holds_unless_the_client_has_set_a_shorter_one() {
+    for (own_ms, is_strict, cause) in [
+        (100, false, "agent ran past its time limit of 300ms"),
+        (600_000, true, "agent ran past its time limit of 300ms"),
+        (100, true, "agent ran past this client's `--time-limit` of 100ms, which is shorter than the job's"),
+    ] {
+        let run = Run::start(PerEpisode, "exec sleep 600", [], |config| {
+            (config.time_limit, config.is_time_limit_strict) = (Duration::from_millis(own_ms), is_strict);
+        });
+        run.host.books().time_limit = Some(Duration::from_millis(300));
+        run.host.books().queue.push_back(episode(1));
+        run.host.until("an abort", |b| b.aborted.contains_key(&id(1))).await;
+        assert_eq!(run.stop().await.1.books().aborted[&id(1)], cause);
+    }
+}
+
+#[tokio::test]
+async fn secrets_reach_no_output_error_or_metric_even_where_a_limit_cuts_them() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(&file, "zebra/stripes+zebra\n").unwrap();
+    // The paddings put a cut of standard error, of the output and of a quoted line within the secret.
+    let body = r#"
+        all="$SEARCH_URL $(cat $STARLING_SECRETS/db) zebra%2Fstripes%2Bzebra $OPENAI_API_KEY, 1 in $DIR"
+        case $STARLING_TASK_ID in
+            t-1) echo "$all"; echo "{\"reward\": 1, \"metrics\": {\"$SEARCH_URL\": 1}}";;
+            t-2) echo "{\"error\": \"$all\"}";;
+            t-3) echo "{\"reward\": \"$all\"}";;
+            t-4) echo "{$all";;
+            t-5) printf '%s%2040s' "$SEARCH_URL" . >&2; exit 1;;
+            t-6) printf '%s%8170s\n{"reward": 1}\n' "$SEARCH_URL" .;;
+            t-7) printf '.%110s%s\n' . "$SEARCH_URL";;
+        esac"#;
+    let run = Run::start(PerEpisode, body, (1..=7).map(episode), |config| {
+        config.slots = 7;
+        config.env.extend([("SEARCH_URL".into(), "zebra:zebra:zebra".into()), ("DEBUG".into(), "1".into())]);
+        config.secrets.insert("db".into(), file.path().into());
+    });
+    run.host.until("all are answered", |b| b.ended.len() == 2 && b.aborted.len() == 5).await;
+    let directory = run.note_path("").display().to_string();
+    let (stats, host) = run.stop().await;
+    let books = host.books();
+    let expected = format!("[SEARCH_URL] [db] [db] [key], 1 in {}", directory.trim_end_matches('/'));
+    assert!(books.outputs[&id(1)].starts_with(&expected) && books.aborted[&id(2)].ends_with(&expected), "{books:?}");
+    let told = format!("{books:?} {stats:?}");
+    assert!(!told.contains("bra") && !told.contains("zeb") && !told.contains("0123456789"), "{told}");
 }

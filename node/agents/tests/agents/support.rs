@@ -37,6 +37,8 @@ pub(crate) struct Books {
     pub(crate) end_calls: u32,
     pub(crate) no_renewals: bool,
     pub(crate) awaiting_model: BTreeSet<EpisodeId>,
+    /// The time limit that the job sets.
+    pub(crate) time_limit: Option<Duration>,
     pub(crate) long_tasks: BTreeMap<EpisodeId, usize>,
     /// Time of each claim, the wanted number and the number of running episodes.
     pub(crate) claims: Vec<(Instant, usize, usize)>,
@@ -82,6 +84,10 @@ impl EpisodeHost for Host {
 
     fn awaits_model(&self, episode: EpisodeId) -> bool {
         self.books().awaiting_model.contains(&episode)
+    }
+
+    fn time_limit(&self, _: EpisodeId) -> Option<Duration> {
+        self.books().time_limit
     }
 
     async fn long_task(&self, episode: EpisodeId) -> Result<String, String> {

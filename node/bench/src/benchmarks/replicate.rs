@@ -237,6 +237,8 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
         grammars: Vec::new(),
         excluded_calls: Default::default(),
         message_log: Vec::new(),
+        cause: String::new(),
+        metric_weights: Default::default(),
         lease: None,
     };
     Ok(rollout.seal(signer)?)

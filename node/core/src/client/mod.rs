@@ -42,8 +42,8 @@ use std::time::Duration;
 
 use parking_lot::Mutex;
 use starling_protocol::assignment::{Assignment, SignedLease};
+use starling_protocol::cause::{AbortKind, Cause};
 use starling_protocol::deployment::{Bundle, BundleId};
-use starling_protocol::episode::AgentFailure;
 use starling_protocol::node_status::ClientCounts;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError};
@@ -539,14 +539,18 @@ impl Client {
         self.give_back(&assignment.model, std::iter::once(assignment.episode), &cause).await;
     }
 
-    /// Tells the leader that the agent failed an episode, before the episode is given up.
-    pub async fn agent_failed(&self, episode: EpisodeId, failure: AgentFailure, cause: String) {
-        let Some(Lease { assignment, volunteers, .. }) = self.lease(episode) else { return };
+    /// Tells the leader that an agent failed after volunteers' tokens, if it did. Returns whether one of these volunteers
+    /// is not accepted yet, so that the failure says nothing about the model, the agent or the task.
+    pub async fn blame_volunteers(&self, episode: EpisodeId) -> bool {
+        let Some(Lease { assignment, volunteers, .. }) = self.lease(episode) else { return false };
+        self.0.blame_volunteers(&assignment.model, &volunteers).await
+    }
+
+    /// Tells the leader why an episode has failed, before the episode is given up.
+    pub async fn report_failure(&self, episode: EpisodeId, kind: AbortKind, cause: Cause) {
+        let Some(Lease { assignment, .. }) = self.lease(episode) else { return };
         let (bundle, model) = (assignment.bundle, assignment.model);
-        if self.0.blame_volunteers(&model, &volunteers).await {
-            return;
-        }
-        let ask = Ask::Job(JobAsk::AgentFailed { episode, bundle, cause, failure });
+        let ask = Ask::Job(JobAsk::AgentFailed { episode, bundle, cause, kind });
         if let Err(e) = self.0.core.ask_leader(&model, ask).await {
             tracing::debug!(%model, error = %e, "the leader did not hear of an agent's failure");
         }

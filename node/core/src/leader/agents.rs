@@ -1,9 +1,10 @@
 //! Deployed agents as the leader sees them: the offer to clients, the results of each agent, and the verdict on it.
 
 use super::{Leader, OpenJob};
+use starling_protocol::cause::{AbortKind, Cause};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::deployment::{BundleId, DeploymentsReport, Failure, Offer, Trials, Verdict, Withdrawal};
-use starling_protocol::episode::AgentFailure;
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::mix::ParkedTask;
 use starling_protocol::{EpisodeId, NodeId, Timestamp};
 
@@ -21,35 +22,43 @@ impl Leader {
         (now, node): (Timestamp, NodeId),
         episode: EpisodeId,
         bundle: Option<BundleId>,
-        failure: AgentFailure,
-        cause: &str,
+        kind: AbortKind,
+        cause: &Cause,
     ) {
         let Some(state) =
             self.context.services.groups.state(&self.model).filter(|_| open.ledger.is_held(node, episode))
         else {
             return;
         };
-        open.ledger.count_failure(node, episode, failure);
-        if let Some(parked) = open.ledger.handle_agent_failure(node, episode, cause) {
+        if let Some(parked) = open.ledger.handle_failure(node, episode, kind, cause) {
             let ParkedTask { set, task, failures, .. } = parked;
             tracing::warn!(model = %self.model, set, task, failures, %cause, "a task is parked: agents go on failing it");
         }
         self.progress.notify_one();
-        let Some(bundle) = bundle else { return };
+        let Some(bundle) = bundle.filter(|_| kind == AbortKind::Agent) else { return };
         tracing::info!(
             model = %self.model, bundle = %bundle.short(), episode = %episode.short(), node = %node.short(), %cause,
             "a deployed agent failed"
         );
-        let failure = Failure { node, at: now, cause: cause.to_owned() };
+        let failure = Failure { node, at: now, cause: cause.to_string() };
         open.trials.note_failed(bundle, failure, &state.get().agents);
     }
 
-    /// Notes the reward of an episode that a deployed agent ran.
-    pub(super) fn note_agent_ended(&self, bundle: BundleId, reward: f32) {
+    /// Notes the reward of an episode that a deployed agent ran on `node`, or its `failure`.
+    pub(super) fn note_agent_ended(
+        &self,
+        bundle: BundleId,
+        node: NodeId,
+        reward: f32,
+        failure: Option<(EpisodeEnd, Cause)>,
+    ) {
+        let state = self.context.services.groups.state(&self.model);
         let mut open = self.open.lock();
-        if let Some(open) = open.as_mut() {
-            open.trials.note_ended(bundle, reward);
-        }
+        let Some((open, state)) = open.as_mut().zip(state) else { return };
+        let Some((end, cause)) = failure else { return open.trials.note_ended(bundle, reward) };
+        let failure = Failure { node, at: self.now(), cause: cause.to_string() };
+        open.trials.note_failed_after_completion(bundle, end, failure, &state.get().agents);
+        self.progress.notify_one();
     }
 
     /// The entry that the log should have about a deployed agent by now, if any.

@@ -78,6 +78,8 @@ fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> Ac
         grammars: Vec::new(),
         excluded_calls: Default::default(),
         message_log: Vec::new(),
+        cause: String::new(),
+        metric_weights: Default::default(),
         lease: None,
     };
     AcceptedRollout { id: Hash::of(&[n]), rollout, scores: Vec::new(), oldest_version: PolicyVersion(3) }

@@ -368,7 +368,7 @@ impl Leader {
             JobAsk::Abort { episodes } => {
                 if let Some(o) = open {
                     for (episode, cause) in &episodes {
-                        if o.ledger.handle_given_up(from, *episode, cause) {
+                        if o.ledger.handle_abort(from, *episode) {
                             tracing::info!(model = %self.model, episode = %episode.short(), %cause, "episode aborted");
                         }
                     }
@@ -391,9 +391,9 @@ impl Leader {
                 LeaderReply::Done
             }
             JobAsk::TaskLine { .. } => return None,
-            JobAsk::AgentFailed { episode, bundle, cause, failure } => {
+            JobAsk::AgentFailed { episode, bundle, cause, kind } => {
                 if let Some(o) = open {
-                    self.on_agent_failed(o, (now, from), episode, bundle, failure, &cause);
+                    self.on_agent_failed(o, (now, from), episode, bundle, kind, &cause);
                 }
                 LeaderReply::Done
             }

@@ -136,8 +136,10 @@ impl Leader {
         for (reason, calls) in &rollout.excluded_calls.0 {
             self.excluded_calls.lock().add(*reason, *calls);
         }
-        let mut pool = self.pool.lock();
-        signed_parts(rollout).for_each(|(server, _)| pool.handle_ended(server));
+        if !rollout.end().is_failure() {
+            let mut pool = self.pool.lock();
+            signed_parts(rollout).for_each(|(server, _)| pool.handle_ended(server));
+        }
     }
 
     /// The calls that volunteers were not allowed to take, while this node leads a job that checks them.

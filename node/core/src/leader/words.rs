@@ -2,7 +2,7 @@
 
 use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::{EvalScore, StepMetrics};
-use starling_protocol::ledger::{EvaluationProgress, FailedEpisode, FailingShare, Failures, Ledger, Straggler, gist};
+use starling_protocol::ledger::{EvaluationProgress, FailedEpisode, FailingShare, Failures, Ledger, Straggler};
 use starling_protocol::step::EpisodeStats;
 use starling_protocol::words::{Quotes, and_time_left, count};
 use starling_protocol::{ModelName, PolicyVersion};
@@ -148,7 +148,7 @@ fn answering(ledger: &Ledger) -> String {
 fn parked(ledger: &Ledger, with_cause: bool) -> String {
     let Some(newest) = ledger.parked().last() else { return String::new() };
     let (parked, failures) = (count(ledger.counts().parked, "task"), count(newest.failures, "failure"));
-    let cause = if with_cause { format!(": {}", gist(&newest.cause)) } else { String::new() };
+    let cause = if with_cause { format!(": {}", newest.cause) } else { String::new() };
     let sets: Vec<&str> = ledger.suspended_sets().collect();
     let held_back = if sets.is_empty() {
         String::new()

@@ -5,9 +5,9 @@ use super::world::{CLIENT, World};
 use crate::common::{TestKey, id, model};
 use starling_core::client::{Claimed, Client, ClientConfig};
 use starling_core::models::LeaderError;
+use starling_protocol::cause::AbortKind;
 use starling_protocol::control::{ControlEntry, ModelState};
 use starling_protocol::deployment::{Bundle, BundleId, Change, Order, SignedOrder};
-use starling_protocol::episode::AgentFailure;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::{EpisodeId, NodeId, Timestamp};
 use std::sync::Arc;
@@ -97,9 +97,9 @@ async fn the_next_leader_offers_the_same_agent_and_withdraws_it_when_it_fails() 
         for episode in claimed.assignments.iter().filter(|e| e.bundle == Some(b)) {
             failed += 1;
             world
-                .as_client(world.client.agent_failed(
+                .as_client(world.client.report_failure(
                     episode.episode,
-                    AgentFailure::Error,
+                    AbortKind::Agent,
                     "Traceback: no such tool".into(),
                 ))
                 .await;

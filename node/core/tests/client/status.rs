@@ -3,7 +3,7 @@
 use super::leases::submit_of;
 use super::world::{SERVERS, World};
 use crate::common::model;
-use starling_protocol::episode::AgentFailure;
+use starling_protocol::cause::AbortKind;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -19,7 +19,7 @@ async fn every_node_has_the_leaders_word_on_failures_or_a_reason_in_time() {
         }
     };
     world
-        .as_client(world.client.agent_failed(episode, AgentFailure::Error, "agent exited with exit code 7".into()))
+        .as_client(world.client.report_failure(episode, AbortKind::Agent, "agent exited with exit code 7".into()))
         .await;
     sleep(Duration::from_millis(100)).await;
     let leader = world.leader().unwrap();

@@ -118,6 +118,8 @@ pub(crate) fn seal_with(n: u32, key: TestKey, image: Option<ImageId>) -> SealedR
         grammars: Vec::new(),
         excluded_calls: Default::default(),
         message_log: Vec::new(),
+        cause: String::new(),
+        metric_weights: Default::default(),
         lease: None,
     };
     rollout.seal(&key).unwrap()

@@ -114,7 +114,7 @@ fn agents(stats: RunnerStats) -> AgentsStatus {
         slots: stats.slots,
         worker_restarts: stats.worker_restarts,
         wait: stats.wait,
-        last_failure: stats.last_failure.map(|failure| failure + &pause.unwrap_or_default()),
+        last_failure: stats.last_failure.map(|failure| failure.to_string() + &pause.unwrap_or_default()),
     }
 }
 

@@ -240,9 +240,10 @@ pub struct AgentArgs {
     /// capacity.
     #[arg(long, default_value = "auto", value_name = "NUMBER")]
     pub slots: String,
-    /// The timeout of one episode, in seconds. Waits for the model do not count.
-    #[arg(long, default_value_t = 120)]
-    pub time_limit: u64,
+    /// The timeout of one episode, in seconds. Waits for the model do not count. If it is shorter than the job's
+    /// episode.time_limit_s, an episode that exceeds it is retried instead of failing. Default: the job's, or 120.
+    #[arg(long)]
+    pub time_limit: Option<u64>,
     /// The agents' working directory, against which relative paths in the command are resolved. Default: the directory
     /// in which the node is started.
     #[arg(long, value_name = "DIR")]

@@ -14,7 +14,7 @@ use starling_gateway::{
     Backend, BackendError, ClaimError, ClaimRequest, CompletionEvent, GenerateStream, ModelInfo, SealError,
 };
 use starling_protocol::assignment::Assignment;
-use starling_protocol::episode::AgentFailure;
+use starling_protocol::cause::{AbortKind, Cause};
 use starling_protocol::image::Image;
 use starling_protocol::rollout::Rollout;
 use starling_protocol::wire::{Generate, Scores};
@@ -229,9 +229,15 @@ impl Backend for NodeBackend {
         sealed
     }
 
-    async fn agent_failed(&self, episode: EpisodeId, failure: AgentFailure, cause: &str) {
-        self.episodes.fails(episode);
-        self.client.agent_failed(episode, failure, cause.to_owned()).await;
+    async fn report_failure(&self, episode: EpisodeId, kind: AbortKind, cause: Cause) {
+        if kind == AbortKind::Agent {
+            self.episodes.fails(episode);
+        }
+        self.client.report_failure(episode, kind, cause).await;
+    }
+
+    async fn blame_volunteers(&self, episode: EpisodeId) -> bool {
+        self.client.blame_volunteers(episode).await
     }
 
     async fn abort(&self, assignment: &Assignment, cause: String) {

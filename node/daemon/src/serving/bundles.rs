@@ -8,7 +8,6 @@ use starling_core::runtime::blocking;
 use starling_machine::files::canonicalize;
 use starling_protocol::ModelName;
 use starling_protocol::deployment::{Bundle, BundleId};
-use starling_protocol::ledger::CANNOT_BE_RUN;
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -79,7 +78,7 @@ impl Bundles {
         let program = match self.fetch(model, bundle).await {
             Ok(program) => Arc::new(program),
             Err(why) => {
-                let why = format!("{model}: agent {} ({}){CANNOT_BE_RUN}{why}", bundle.name, id.short());
+                let why = format!("{model}: agent {} ({}) cannot be run here: {why}", bundle.name, id.short());
                 tracing::warn!("{why}");
                 let until = Instant::now() + REST;
                 *self.trouble.lock() = Some((why.clone(), until));

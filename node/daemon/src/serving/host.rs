@@ -5,9 +5,12 @@ use crate::serving::bundles::Bundles;
 use async_trait::async_trait;
 use starling_agents::{AbortCause, ClaimOutcome, EndRefused, EpisodeHost, EpisodeReport, EpisodeStart};
 use starling_gateway::{EndError, Gateway, SealError};
-use starling_protocol::episode::AgentFailure;
+use starling_protocol::cause::{AbortKind, Cause};
+use starling_protocol::episode::EpisodeEnd;
+use starling_protocol::secrets::Secrets;
 use starling_protocol::{EpisodeId, ModelName};
 use std::sync::Arc;
+use std::time::Duration;
 
 pub struct GatewayHost {
     /// The gateway that begins and ends the episodes.
@@ -48,6 +51,7 @@ impl EpisodeHost for GatewayHost {
                 Some((bundles, bundle)) => match bundles.program(&a.model, bundle).await {
                     Ok(program) => Some(program),
                     Err(why) => {
+                        client.report_failure(a.episode, AbortKind::Client, why.as_str().into()).await;
                         client.abort(&a, why.clone()).await;
                         wait = Some(why);
                         continue;
@@ -82,8 +86,16 @@ impl EpisodeHost for GatewayHost {
         self.gateway.awaits_model(episode)
     }
 
-    fn ends_without_reward(&self, episode: EpisodeId) -> bool {
-        self.gateway.ends_without_reward(episode)
+    fn time_limit(&self, episode: EpisodeId) -> Option<Duration> {
+        self.backend.client().lease(episode)?.assignment.budget.time_limit()
+    }
+
+    fn keep_out(&self, episode: EpisodeId, secrets: Arc<Secrets>) {
+        self.gateway.keep_out(episode, secrets);
+    }
+
+    async fn end_after_failure(&self, episode: EpisodeId, failure: EpisodeEnd, cause: Cause) -> Option<EpisodeEnd> {
+        self.gateway.end_after_failure(episode, failure, cause).await
     }
 
     async fn end(&self, episode: EpisodeId, report: EpisodeReport) -> Result<(), EndRefused> {
@@ -104,10 +116,8 @@ impl EpisodeHost for GatewayHost {
     }
 
     async fn abort(&self, episode: EpisodeId, cause: AbortCause) {
-        if cause.blames_agent() {
-            let is_timeout = matches!(cause, AbortCause::TimeLimit { .. });
-            let failure = if is_timeout { AgentFailure::Timeout } else { AgentFailure::Error };
-            self.gateway.report_failure(episode, failure, &cause.to_string()).await;
+        if let Some(kind) = cause.outage() {
+            self.backend.client().report_failure(episode, kind, cause.in_words()).await;
         }
         if let Err(e) = self.gateway.abort(episode, cause.to_string()).await {
             tracing::debug!(episode = %episode.short(), error = %e, "nothing to abort");

@@ -11,7 +11,6 @@ use starling_api::types::nodes::describe_pause;
 use starling_api::types::waits::{self, Reason};
 use starling_core::NodeCore;
 use starling_core::client::AwaitedPeer;
-use starling_protocol::ledger::gist;
 use starling_protocol::record::{Intake, Role};
 use starling_protocol::status::Blocker;
 use starling_protocol::wire::{ModelAnnouncement, WaitReason};
@@ -275,7 +274,7 @@ fn late_ends(stats: &RunnerStats) -> Option<DetectedWait> {
 
 /// An agent that ends no episode any more. A few failures among others are no wait.
 fn failing(stats: &RunnerStats) -> Option<DetectedWait> {
-    let error = gist(stats.last_failure.as_deref()?);
+    let error = stats.last_failure.as_ref()?.gist();
     let sentence = |quotes: Quotes| {
         format!("this node's agent failed {} episodes in a row{}", stats.failed_in_a_row, quotes.after_colon(&error))
     };
@@ -416,8 +415,10 @@ mod tests {
     #[test]
     fn an_agent_that_ends_no_episode_any_more_is_named_with_its_error() {
         let message = |failed_in_a_row| {
-            let last_failure =
-                Some("agent exited with exit code 1; stderr ends with: Traceback\nKeyError: 'x'\n".into());
+            let last_failure = Some(starling_protocol::cause::Cause {
+                reason: "agent exited with exit code 1".into(),
+                stderr: "Traceback\nKeyError: 'x'\n".into(),
+            });
             failing(&RunnerStats { failed_in_a_row, last_failure, ended: 9, ..RunnerStats::default() })
         };
         let found = message(3).unwrap();

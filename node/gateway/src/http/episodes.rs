@@ -14,7 +14,8 @@ use axum::http::{HeaderMap, StatusCode, header};
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
 use serde_json::{Value, json};
-use starling_protocol::episode::{AgentFailure, EpisodeEnd, EpisodeOutcome};
+use starling_protocol::cause::{AbortKind, Cause};
+use starling_protocol::episode::{EpisodeEnd, EpisodeOutcome};
 use starling_protocol::reward::Reward;
 use starling_protocol::{EpisodeId, JobId, ModelName};
 use std::collections::BTreeMap;
@@ -92,7 +93,7 @@ pub(super) async fn begin(
         "episode": a.episode, "api_key": handle.key.0, "base_url": base_url(&headers, handle), "model": a.model,
         "job": a.job, "task_id": a.task.id, "task_set": a.task.set, "seed": a.seed, "purpose": a.purpose,
         "policy_version": a.policy_version, "sampling": a.sampling, "environment_seed": a.environment_seed(),
-        "lease_expires_ms": a.lease_expires, "lease_ttl_ms": a.lease_ttl_ms,
+        "lease_expires_ms": a.lease_expires, "lease_ttl_ms": a.lease_ttl_ms, "time_limit_s": a.budget.time_limit_s,
     });
     if begin.group == Some(true) {
         let own = |EpisodeHandle { assignment, key, .. }: &EpisodeHandle| {
@@ -131,6 +132,7 @@ struct End {
     mask: Option<bool>,
     end: Option<String>,
     metrics: Option<BTreeMap<String, Metric>>,
+    metric_weights: Option<BTreeMap<String, f32>>,
     task_id: Option<String>,
 }
 
@@ -158,12 +160,17 @@ pub(super) async fn end(
     let body = gateway.body(body).await?;
     let end: End = parse(&body)?;
     let metrics = end.metrics.into_iter().flatten().map(|(name, Metric(value))| (name, value)).collect();
+    if end.metric_weights.iter().flatten().any(|(_, weight)| !weight.is_finite() || *weight <= 0.0) {
+        return Err(ApiError::invalid("metric_weights", "finite numbers above 0").with_value(&headers, &body));
+    }
     let reported = end.end.as_deref().map(EpisodeEnd::reported).transpose();
     let outcome = EpisodeOutcome {
         reward: end.reward,
         unscored: end.unscored.unwrap_or(false),
         masked: end.mask.unwrap_or(false),
         end: reported.map_err(|expected| ApiError::invalid("end", expected).with_value(&headers, &body))?,
+        cause: String::new(),
+        metric_weights: end.metric_weights.unwrap_or_default(),
     };
     let rollout = gateway.end_task(episode.id(), outcome, metrics, end.task_id.as_deref()).await?;
     Ok(Json(json!({ "episode": episode.id(), "rollout": rollout })))
@@ -175,10 +182,19 @@ struct Abort {
     cause: Option<String>,
     agent_failed: Option<bool>,
     end: Option<FailedEnd>,
+    fault: Option<Fault>,
     task_id: Option<String>,
 }
 
-/// The end under which an aborted episode is counted.
+/// What has failed, if it is not the agent.
+#[derive(Clone, Copy, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Fault {
+    Environment,
+    Client,
+}
+
+/// The end under which a failed episode is counted.
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum FailedEnd {
@@ -196,20 +212,33 @@ pub(super) async fn abort(
     let body = gateway.body(body).await?;
     let abort: Abort = parse(&body)?;
     let id = episode.id();
-    let cause = short_cause(abort.cause);
+    let secrets = Arc::clone(&episode.state().secrets);
+    let cause = short_cause(abort.cause.map(|cause| secrets.redact(&cause)));
     let agent_failed = abort.agent_failed == Some(true);
-    if (agent_failed || abort.end.is_some()) && episode.state().stage == Stage::Open {
-        if agent_failed && let Some(end) = episode.reached_limit() {
-            gateway.note_output(id, cause);
-            let rollout =
-                gateway.end_task(id, EpisodeOutcome::UNSCORED, BTreeMap::new(), abort.task_id.as_deref()).await?;
+    let is_open = episode.state().stage == Stage::Open;
+    if let Some(fault) = abort.fault.filter(|_| is_open) {
+        let kind = match fault {
+            Fault::Environment => AbortKind::Environment,
+            Fault::Client => AbortKind::Client,
+        };
+        gateway.0.backend.report_failure(id, kind, Cause::from(cause.as_str())).await;
+    } else if is_open && (agent_failed || abort.end.is_some()) {
+        let failure = match abort.end {
+            Some(FailedEnd::Timeout) => EpisodeEnd::Timeout,
+            Some(FailedEnd::Error) | None => EpisodeEnd::Error,
+        };
+        let end = match episode.reached_limit().filter(|_| agent_failed) {
+            Some(limit) => Some(limit),
+            // Without `agent_failed` it was the caller's scoring that failed, which no limit explains.
+            None => (gateway.end_after_failure(id, failure, Cause::from(cause.as_str())).await)
+                .map(|end| if agent_failed { end } else { failure }),
+        };
+        // A caller that brought the task and does not name it leaves nothing to train on.
+        if let Some(end) = end.filter(|_| abort.task_id.is_some() || episode.task_run(None).is_ok()) {
+            let outcome = EpisodeOutcome::failed(end, cause);
+            let rollout = gateway.end_task(id, outcome, BTreeMap::new(), abort.task_id.as_deref()).await?;
             return Ok(Json(json!({ "episode": id, "state": "ended", "end": end, "rollout": rollout })));
         }
-        let failure = match abort.end {
-            Some(FailedEnd::Timeout) => AgentFailure::Timeout,
-            Some(FailedEnd::Error) | None => AgentFailure::Error,
-        };
-        gateway.report_failure(id, failure, &cause).await;
     }
     gateway.abort(id, cause).await?;
     Ok(Json(json!({ "episode": episode.id(), "state": "aborted" })))

@@ -5,6 +5,7 @@ mod episodes;
 mod limits;
 mod models;
 pub mod permissions;
+mod redaction;
 mod repeats;
 mod services;
 
@@ -22,7 +23,9 @@ use crate::gateway::Gateway;
 use crate::one_to_many;
 use axum::Router;
 use axum::body::{Body, Bytes};
+use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header};
+use axum::middleware::Next;
 use axum::response::Response;
 use axum::routing::{get, post};
 use starling_protocol::Hash;
@@ -58,7 +61,20 @@ fn finished(routes: Router<Gateway>, gateway: Gateway) -> Router {
         .route("/v1/models/{*id}", get(models::show));
     // A known key's requests count against its limits even if they are denied.
     let routes = gateway.protect(routes, permissions::RULES, permissions::Denied::in_format_of);
-    with_request_ids(routes.layer(axum::middleware::from_fn_with_state(gateway.clone(), arrive)).with_state(gateway))
+    let routes = routes.layer(axum::middleware::from_fn_with_state(gateway.clone(), arrive));
+    with_request_ids(
+        routes.layer(axum::middleware::from_fn_with_state(gateway.clone(), note_overload)).with_state(gateway),
+    )
+}
+
+/// A request that this node is too busy to read never reaches its route, and is no fault of the episode's model.
+async fn note_overload(State(gateway): State<Gateway>, request: Request, next: Next) -> Response {
+    let caller = gateway.caller(request.headers());
+    let response = next.run(request).await;
+    if let (StatusCode::TOO_MANY_REQUESTS, Ok(Caller::Episode(episode, _))) = (response.status(), caller) {
+        episode.state().history.has_mesh_failed = true;
+    }
+    response
 }
 
 fn calls(gateway: &Gateway) -> Router<Gateway> {
@@ -67,6 +83,7 @@ fn calls(gateway: &Gateway) -> Router<Gateway> {
         .route("/v1/completions", post(openai_completions::complete))
         .route("/v1/responses", post(openai_responses::create))
         .route("/v1/messages", post(anthropic::create))
+        .route_layer(axum::middleware::from_fn_with_state(gateway.clone(), redaction::redact))
         .route_layer(axum::middleware::from_fn_with_state(gateway.clone(), services::hand_on))
         .route_layer(axum::middleware::from_fn_with_state(gateway.clone(), repeats::once))
 }

@@ -3,8 +3,10 @@
 use super::support::{Agent, Script, World, code, request, say, user};
 use serde_json::{Value, json};
 use starling_gateway::{Backend, ClaimRequest};
-use starling_protocol::episode::{AgentFailure, EpisodeEnd};
+use starling_protocol::cause::AbortKind;
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::rollout::Rollout;
+use starling_protocol::secrets::Secrets;
 use starling_protocol::step::EqualRewardsCause;
 use std::time::Duration;
 
@@ -113,9 +115,56 @@ async fn a_crash_counts_against_the_model_only_after_a_completion_and_without_an
             let (status, _) = agent.chat(request(json!([user("Go.")]), json!({}))).await;
             assert_eq!(status.is_success(), call == "answered", "a failed call takes no turn");
         }
-        assert_eq!(crash(&world, &agent).await["state"], "aborted");
+        let state = if calls.ends_with("answered") { "ended" } else { "aborted" };
+        assert_eq!(crash(&world, &agent).await["state"], state);
     }
-    assert_eq!(*world.node.failures.lock(), [AgentFailure::Infrastructure, AgentFailure::Error].repeat(2));
+    assert_eq!(*world.node.failures.lock(), [AbortKind::Agent; 2]);
+    let counted = |it: &Rollout| it.end == Some(EpisodeEnd::Error) && it.needs_limit_reward() && it.cause == "KeyError";
+    assert!(world.sealed().len() == 2 && world.sealed().iter().all(counted));
+}
+
+#[tokio::test]
+async fn a_reported_outage_after_a_completion_leaves_no_rollout() {
+    let world = World::new();
+    let agent = world.begin().await;
+    turn(&world, &agent, "a").await;
+    let path = format!("/v1/episodes/{}/abort", agent.id);
+    let (_, answer) =
+        world.send("POST", &path, Some(&agent.key), r#"{"fault": "environment", "agent_failed": true}"#).await;
+    assert_eq!((&answer["state"], world.sealed().len()), (&json!("aborted"), 0));
+    assert_eq!(*world.node.failures.lock(), [AbortKind::Environment]);
+}
+
+#[tokio::test]
+async fn a_crash_at_a_cut_off_answer_is_a_limit_only_if_the_job_made_the_cut() {
+    for (fields, end) in [(json!({}), "max_tokens"), (json!({ "max_tokens": 3 }), "error")] {
+        let world = World::new();
+        let agent = world.begin().await;
+        world.script([say(&"y".repeat(900))]);
+        assert_eq!(agent.ask(json!([user("Go.")]), fields).await["choices"][0]["finish_reason"], "length");
+        assert_eq!(crash(&world, &agent).await["end"], end);
+        assert!(world.rollout().rollout.needs_limit_reward());
+    }
+}
+
+#[tokio::test]
+async fn secrets_in_a_prompt_reach_neither_the_model_nor_the_rollout() {
+    let world = World::new();
+    let mut prompts = Vec::new();
+    for is_redacted in [true, false] {
+        let agent = world.begin().await;
+        let mut secrets = Secrets::default();
+        secrets.add_variable("SEARCH_KEY", "hunter2+hunter2");
+        world.gateway.keep_out(agent.id.to_string().parse().unwrap(), secrets.into());
+        let text =
+            if is_redacted { "?k=[SEARCH_KEY] [key]".into() } else { format!("?k=hunter2%2Bhunter2 {}", agent.key) };
+        world.script([say("a")]);
+        agent.ask(json!([user(&text)]), json!({})).await;
+        agent.end(r#"{"reward": 1}"#).await;
+        let rollout = world.sealed().pop().unwrap();
+        prompts.push((rollout.timelines.one_by_one().next().unwrap().tokens.clone(), rollout.message_log));
+    }
+    assert_eq!(prompts[0], prompts[1]);
 }
 
 #[tokio::test]

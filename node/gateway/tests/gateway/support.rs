@@ -16,7 +16,8 @@ use starling_gateway::{
     ModelInfo, SealError,
 };
 use starling_protocol::assignment::{Assignment, Purpose};
-use starling_protocol::episode::{AgentFailure, EpisodeBudget};
+use starling_protocol::cause::{AbortKind, Cause};
+use starling_protocol::episode::EpisodeBudget;
 use starling_protocol::image::Image;
 use starling_protocol::job::Sampling;
 use starling_protocol::rollout::{Rollout, TurnReceipt, VerifiedRollout, verify_rollout};
@@ -70,7 +71,7 @@ pub(crate) struct Node {
     pub(crate) wait: Mutex<Option<String>>,
     pub(crate) has_teacher: Mutex<bool>,
     pub(crate) budget: Mutex<EpisodeBudget>,
-    pub(crate) failures: Mutex<Vec<AgentFailure>>,
+    pub(crate) failures: Mutex<Vec<AbortKind>>,
     /// Why models cannot be asked for yet that are on their way.
     pub(crate) not_yet: Mutex<Option<String>>,
     /// What its clock is ahead of the machine's.
@@ -253,8 +254,8 @@ impl Backend for Node {
         }
         self.null.seal(rollouts).await
     }
-    async fn agent_failed(&self, _: EpisodeId, failure: AgentFailure, _: &str) {
-        self.failures.lock().push(failure);
+    async fn report_failure(&self, _: EpisodeId, kind: AbortKind, _: Cause) {
+        self.failures.lock().push(kind);
     }
     async fn abort(&self, _: &Assignment, cause: String) {
         self.aborted.lock().push(cause);

@@ -10,6 +10,7 @@ use starling_protocol::job::JobError;
 pub struct EpisodeTable {
     pub max_turns: Option<u32>,
     pub max_tokens: Option<u32>,
+    pub time_limit_s: Option<u32>,
     pub limit_reward: Option<f32>,
     pub mask: Vec<String>,
 }
@@ -17,7 +18,11 @@ pub struct EpisodeTable {
 impl EpisodeTable {
     pub(super) fn spec(&self) -> Result<EpisodeSpec, JobError> {
         Ok(EpisodeSpec {
-            budget: EpisodeBudget { max_turns: self.max_turns, max_tokens: self.max_tokens },
+            budget: EpisodeBudget {
+                max_turns: self.max_turns,
+                max_tokens: self.max_tokens,
+                time_limit_s: self.time_limit_s,
+            },
             limit_reward: self.limit_reward,
             mask: self.mask.iter().map(|name| EpisodeEnd::masked(name)).collect::<Result<_, _>>()?,
         })

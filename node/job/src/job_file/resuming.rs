@@ -170,6 +170,7 @@ pub(super) fn keys_of(spec: &JobSpec) -> Value {
         "episode": {
             "max_turns": spec.episode.budget.max_turns,
             "max_tokens": spec.episode.budget.max_tokens,
+            "time_limit_s": spec.episode.budget.time_limit_s,
             "limit_reward": spec.episode.limit_reward,
             "mask": spec.episode.mask,
         },
@@ -189,7 +190,7 @@ mod tests {
         name = 'a'\nmodel = 'm'\nsteps = 9\nseed = 5\ngroups_per_step = 3\ngroup_size = 5\nstaleness_max = 2
         replication = 3\nlease_ttl_s = 7\nstraggler_timeout_s = 8\ndraw_by_difficulty = true\nkeep_every = 4
         optimizer_state_every = 2\nsampling = { temperature = 0.7, top_k = 4, max_tokens = 11 }
-        episode = { max_turns = 3, limit_reward = -2, mask = ['max_turns'] }\nevaluate = { every = 2, greedy = 7 }
+        episode = { max_turns = 3, time_limit_s = 90, limit_reward = -2, mask = ['max_turns'] }\nevaluate = { every = 2, greedy = 7 }
         trainer = { learning_rate = 3e-4, schedule = { shape = 'cosine', warmup_steps = 2 }, lora = { rank = 4, alpha = 9 } }
     ";
 

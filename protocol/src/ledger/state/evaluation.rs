@@ -16,7 +16,7 @@ use std::time::Duration;
 /// Most names in each table of a set's [`RolloutStats`]: fewer than a step has, because all evaluations stay in the
 /// model's state and travel with each status.
 const EVAL_NAMES_MAX: usize = 16;
-/// A slot is given up after so many failures of its agent, since a greedy episode fails in the same way every time.
+/// A slot is given up after the leader has stopped waiting for so many of its runs.
 const FAILURES_MAX: u64 = 12;
 
 /// How far the running evaluation has come.
@@ -41,7 +41,7 @@ enum SlotState {
     Scored(f32),
     /// The rollout has come in without a reward.
     Unscored,
-    /// The agent has failed too often.
+    /// Too many of its runs were late.
     GivenUp,
 }
 
@@ -275,7 +275,9 @@ impl Evaluation {
             score.limit_reward = Some(limit_reward);
             score.greedy_ci95 = (settings.greedy > 0).then(|| confidence_95(&greedy.task_means()));
             score.greedy_episode_stats = (!has_only_greedy && settings.greedy > 0).then(|| greedy.stats.clone());
-            score.episode_stats = Some(if has_only_greedy { greedy.stats } else { sampled.stats });
+            let compared = if has_only_greedy { greedy } else { sampled };
+            score.mean_with_unscored = Some(compared.mean_with_unscored(limit_reward));
+            score.episode_stats = Some(compared.stats);
         }
         score
     }
@@ -285,6 +287,8 @@ impl Evaluation {
 struct TaskResults {
     /// The rewards of each task that has any. Episodes of one task are not independent, so scores count tasks.
     rewards: Vec<Vec<f64>>,
+    /// The episodes of each task that has any.
+    episodes: Vec<Vec<EpisodeSummary>>,
     stats: EpisodeStats,
 }
 
@@ -298,9 +302,9 @@ impl TaskResults {
                 *failures.entry(*end).or_default() += count;
             }
         }
-        let tasks: Vec<_> = by_task.into_values().collect();
+        let tasks: Vec<_> = by_task.into_values().filter(|episodes| !episodes.is_empty()).collect();
         let rewards = tasks.iter().map(|episodes| rewards_of(episodes)).filter(|rewards| !rewards.is_empty());
-        Self { rewards: rewards.collect(), stats: EpisodeStats::of(&tasks, failures) }
+        Self { rewards: rewards.collect(), stats: EpisodeStats::of(&tasks, failures), episodes: tasks }
     }
 
     fn scored(&self) -> u32 {
@@ -311,10 +315,21 @@ impl TaskResults {
         self.rewards.iter().map(|rewards| mean(rewards)).collect()
     }
 
-    /// For each task, the number of its scored episodes and the number of those that reached `pass_reward`.
+    fn mean_with_unscored(&self, limit_reward: f32) -> f64 {
+        let reward = |episode: &EpisodeSummary| f64::from(episode.reward.unwrap_or(limit_reward));
+        let of_task = |episodes: &Vec<EpisodeSummary>| mean(&episodes.iter().map(reward).collect::<Vec<_>>());
+        mean(&self.episodes.iter().map(of_task).collect::<Vec<_>>())
+    }
+
+    /// For each task, the number of its scored episodes and the number of those that reached `pass_reward`. An episode
+    /// with `limit_reward` never passes, even if that is as high.
     fn passes(&self, pass_reward: f32) -> Vec<(u32, u32)> {
-        let add = |(tried, passed), reward: &f64| (tried + 1, passed + u32::from(*reward >= pass_reward.into()));
-        self.rewards.iter().map(|rewards| rewards.iter().fold((0, 0), add)).collect()
+        let add = |(tried, passed), episode: &EpisodeSummary| match episode.reward {
+            Some(reward) => (tried + 1, passed + u32::from(reward >= pass_reward && !episode.has_limit_reward)),
+            None => (tried, passed),
+        };
+        let of_tasks = self.episodes.iter().map(|episodes| episodes.iter().fold((0, 0), add));
+        of_tasks.filter(|(tried, _)| *tried > 0).collect()
     }
 }
 

@@ -1,20 +1,14 @@
 //! Failed episodes, for the status: an agent that fails all of them is reported from the first on, and one that fails
 //! now and then only as a share. A job whose episodes fail must not look like one that waits.
 
+use crate::cause::Cause;
 use crate::episode::EpisodeEnd;
 use crate::ids::{NodeId, TaskRef};
-use crate::ledger::gist::gist;
 use crate::step::EndCounts;
 use crate::time::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use std::collections::VecDeque;
-
-// Released nodes send these causes as text alone, so the two markers belong to the wire format: never reword them.
-/// Beginning of the cause with which a client gives back an episode whose simulator, website or database was away.
-pub const ENVIRONMENT_UNAVAILABLE: &str = "environment unavailable: ";
-/// Part of the cause with which a client gives back episodes of a deployed agent that it cannot unpack or start.
-pub const CANNOT_BE_RUN: &str = " cannot be run here: ";
 
 /// Newest episodes from which the usual share of failures is taken.
 const RECENT_MAX: usize = 64;
@@ -86,6 +80,12 @@ impl EpisodeOutcomes {
         std::mem::take(&mut self.training_failures)
     }
 
+    /// Whether an agent's crash with this end is reported. One at a limit shows neither that the agent works nor that it is
+    /// broken, but a token limit may cut off every answer, and would then hide an agent that always crashes.
+    pub(crate) fn is_failure(&self, end: EpisodeEnd) -> bool {
+        end.is_failure() || (end == EpisodeEnd::MaxTokens && self.recent.is_empty())
+    }
+
     pub(crate) fn note_accepted(&mut self) {
         let failed = usize::try_from(self.in_a_row).map_or(RECENT_MAX, |n| n.min(RECENT_MAX));
         self.in_a_row = 0;
@@ -94,16 +94,12 @@ impl EpisodeOutcomes {
         self.recent.drain(..surplus);
     }
 
-    pub(crate) fn note_failed(&mut self, now: Timestamp, client: NodeId, task: TaskRef, cause: &str) {
+    pub(crate) fn note_failed(&mut self, now: Timestamp, client: NodeId, task: TaskRef, cause: &Cause) {
         self.in_a_row += 1;
-        self.newest = Some(FailedEpisode {
-            set: task.set,
-            task: task.id,
-            cause: gist(cause),
-            full_cause: cause[..cause.floor_char_boundary(FULL_CAUSE_LEN_BYTES_MAX)].to_owned(),
-            client,
-            at_ms: now,
-        });
+        let mut full_cause = cause.to_string();
+        full_cause.truncate(full_cause.floor_char_boundary(FULL_CAUSE_LEN_BYTES_MAX));
+        self.newest =
+            Some(FailedEpisode { set: task.set, task: task.id, cause: cause.gist(), full_cause, client, at_ms: now });
     }
 
     /// The failures since the last accepted episode, once they are more than chance.

@@ -402,6 +402,7 @@ impl<'a> JobRun<'a> {
         for v in rollouts {
             let (id, gateway) = (v.id, v.rollout.gateway);
             let (bundle, reward) = (v.rollout.bundle, v.rollout.reward.value());
+            let failure = v.rollout.failure().map(|cause| (v.rollout.end(), cause));
             self.leader.note_settled(id);
             if let Err(why) = self.job.spec.strangers.vouch(&v, |node| groups.level_for(&self.leader.model, node)) {
                 self.leader.distrust(gateway, why);
@@ -425,7 +426,9 @@ impl<'a> JobRun<'a> {
                     tracing::warn!(model = %self.leader.model, rollout = %id.short(), %why, "rollout not admitted");
                     self.leader.distrust(gateway, why);
                 }
-                (Some(Admission::Accepted), Some(bundle)) => self.leader.note_agent_ended(bundle, reward),
+                (Some(Admission::Accepted), Some(bundle)) => {
+                    self.leader.note_agent_ended(bundle, gateway, reward, failure)
+                }
                 _ => {}
             }
         }

@@ -54,7 +54,9 @@ pub(super) fn runner(
         false => RunnerConfig::new(command_words(command), mode),
     };
     (config.slots, config.adaptive) = slots.map_or((SLOTS_MAX, true), |slots| (slots, false));
-    config.time_limit = Duration::from_secs(args.time_limit.max(1));
+    if let Some(seconds) = args.time_limit {
+        (config.time_limit, config.is_time_limit_strict) = (Duration::from_secs(seconds.max(1)), true);
+    }
     config.limits = limits(args)?;
     if let Some(dir) = &args.agent_dir {
         config.working_dir = canonicalize(dir).with_context(|| format!("--agent-dir {}", dir.display()))?;

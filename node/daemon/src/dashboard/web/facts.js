@@ -169,7 +169,7 @@ export const ENDS = {
 
 /** The number of episodes with those that failed and were retried. @param {any} stats */
 export function runs(stats) {
-  return stats.episodes + (stats.ends.error ?? 0) + (stats.ends.timeout ?? 0);
+  return Math.max(stats.episodes, Object.values(stats.ends).reduce((sum, episodes) => sum + episodes, 0));
 }
 
 /** The limits, errors and missing rewards that stand beside a score; empty if there are none. @param {any} stats */

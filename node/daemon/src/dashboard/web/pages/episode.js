@@ -44,6 +44,7 @@ function view(view) {
               : empty("The agent made no call, or this node has no tokenizer of the model."),
           ),
           timelines.length > 0 && section("Tokens", tokens(view, id, chosen, r.turns, use.moved)),
+          r.cause ? section("Why the agent failed", h("pre", { tabindex: "0" }, r.cause)) : false,
           r.output ? section("The agent's last output", h("pre", { tabindex: "0" }, r.output)) : false,
         ]
       : section(
