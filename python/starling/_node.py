@@ -24,7 +24,7 @@ from typing import Any
 from ._errors import Error, error_in, notify
 
 # The package works with the node of its own release only.
-RELEASE = "0.6.0"
+RELEASE = "0.7.0"
 # How long a node may take to start, to end, or to answer again after a restart or an election.
 PATIENCE_S = 120
 # A completion may wait for a server; the node ends what takes too long by itself.
