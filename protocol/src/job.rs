@@ -330,7 +330,7 @@ pub struct JobSpec {
     /// The steps between two versions that are kept with their optimizer state. With 0, not even the peak is kept.
     #[serde(default)]
     pub keep_every: Option<u64>,
-    /// The submitting node, which sets this unless a server or witness runs a release before 0.6.0.
+    /// The submitting node; null in jobs from before release 0.6.0.
     #[serde(default)]
     pub submitted_by: Option<NodeId>,
 }

@@ -42,7 +42,7 @@ def install_engines(*, data: str | os.PathLike[str] | None = None, python: str |
 def describe(node: Node) -> None:
     """Names the device and the engine once for each node, and warns of an unused GPU every time."""
     status = node.insist("/starling/v1/status")
-    # Only servers have an engine, and only since release 0.6.0.
+    # Only servers have an engine.
     engine, device = status.get("engine"), status["device"]
     if status["pid"] not in _described:
         _described.add(status["pid"])

@@ -8,11 +8,10 @@ use starling_api::terminal::plain;
 use starling_api::types::episode_export::{EpisodeColumns, EpisodePageRequest, ExportedEpisode};
 use starling_api::types::jobs::JobsQuery;
 use starling_api::{BadInput, print, routes};
-use starling_gateway::export::{ExportedRow, RowContent, RowDifference, RowMessage};
-use starling_gateway::text::TranscriptMessage;
+use starling_gateway::export::{ExportedRow, RowContent, RowDifference};
 use starling_protocol::NodeId;
 use starling_protocol::words::count;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
 use std::path::{Path, PathBuf};
 

@@ -8,6 +8,7 @@ use starling_api::print;
 use starling_api::progress::Progress;
 use starling_api::routes;
 use starling_api::units::show_bytes;
+use starling_bootstrap::identity::Ed25519Verifier;
 use starling_core::consensus::{self, stored_member_count, stored_states};
 use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
 use starling_protocol::ModelName;

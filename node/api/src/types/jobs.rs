@@ -177,7 +177,7 @@ pub struct Job {
     /// The job that this one resumes. `steps`, `of` and the evaluations count only this job's own steps.
     #[serde(default)]
     pub resumes: Option<Resumed>,
-    /// The node at which it was submitted; null if a node of a release before 0.6.0 took part.
+    /// The node at which it was submitted; null for a job from before release 0.6.0.
     #[serde(default)]
     pub submitted_by: Option<NodeId>,
     /// The node at which somebody stopped it.

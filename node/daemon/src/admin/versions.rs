@@ -92,9 +92,7 @@ impl<'a> Version<'a> {
         let pins: Vec<_> = pins.chain(self.status.set_aside.iter().map(SetAside::name)).collect();
         let hint = match name {
             pin::BEST => "; a job pins its best version if it has `evaluate`",
-            PEAK => {
-                "; a job with rewards keeps its peak, unless it has `keep_every = 0` or a server runs a release before 0.6.0"
-            }
+            PEAK => "; a job with rewards keeps its peak, unless it has `keep_every = 0`",
             _ => "",
         };
         AdminError::bad(format!(

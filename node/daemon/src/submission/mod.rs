@@ -32,7 +32,6 @@ use starling_protocol::formula::LossFormula;
 use starling_protocol::job::{JobSpec, ScheduleShape};
 use starling_protocol::judge::{JudgedBy, Judging};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
-use starling_protocol::manifest::Layout;
 use starling_protocol::record::Role;
 use starling_protocol::roster::Strangers;
 use starling_protocol::{JobId, ModelName};

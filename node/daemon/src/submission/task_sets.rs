@@ -8,7 +8,7 @@ use starling_core::NodeCore;
 use starling_core::blobs::BlobError;
 use starling_core::runtime::blocking;
 use starling_core::task_sets::{TaskReadError, TaskReader};
-use starling_protocol::job::{JobSpec, TrainerSpec};
+use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use starling_storage::blobs::put_blob;
 use starling_storage::{Batch, Durability};
