@@ -66,7 +66,7 @@ pub struct RunArgs {
     #[arg(long, value_name = "SIZE")]
     pub cache_memory: Option<String>,
     /// Size limit of the store, e.g. 20GiB. At the limit, the node accepts no new replicas but still serves its data.
-    /// Default: the available disk space minus 128 MiB.
+    /// Default: the available disk space minus 128 MiB, or with a public ticket minus a tenth of the disk.
     #[arg(long, value_name = "SIZE")]
     pub store_quota: Option<String>,
     /// Memory limit of the store's write buffers and cache, e.g. 8MiB on a small machine. Use more on a node that lists
