@@ -88,37 +88,3 @@ fn a_replica_that_went_past_unknown_entries_gets_what_they_added() {
     assert_eq!((disk.applied().unwrap(), disk.vote().unwrap()), (AppliedState { state: whole, ..before }, vote));
     assert_eq!(upgrade(&store, &Trusting, UPGRADE_ROWS, |_, _| {}).unwrap(), 0);
 }
-
-#[test]
-#[ignore = "temporary"]
-fn dump() {
-    for (release, node, name) in [
-        ("9d5812c", 0, "store"),
-        ("9d5812c", 2, "lagging"),
-        ("d5a495b", 0, "store"),
-        ("d5a495b", 2, "lagging"),
-        ("d5a495b", 4, "incomplete"),
-    ] {
-        let store =
-            starling_storage::RocksStore::open_read_only(format!("/root/dev/old/mesh-{release}/{node}/store")).unwrap();
-        let mut rows: Vec<(String, Vec<u8>, Vec<u8>)> = Vec::new();
-        for (family, most) in [
-            (Family::RaftLog, if name == "lagging" { 0 } else { usize::MAX }),
-            (Family::RaftMeta, usize::MAX),
-            (Family::Rollouts, if name == "store" { 16 } else { 0 }),
-        ] {
-            if most > 0 {
-                rows.extend(
-                    store
-                        .scan(family, &[], None, most)
-                        .unwrap()
-                        .into_iter()
-                        .map(|(k, v)| (family.name().to_owned(), k, v.to_vec())),
-                );
-            }
-        }
-        rows.push((Family::Meta.name().into(), b"format_version".to_vec(), 8_u32.to_be_bytes().to_vec()));
-        std::fs::create_dir_all(format!("../../tests/released/{release}")).unwrap();
-        std::fs::write(format!("../../tests/released/{release}/{name}.rows"), bare::encode(&rows)).unwrap();
-    }
-}
