@@ -127,6 +127,8 @@ fn the_service_may_open_gpus_and_outlives_an_agent_that_runs_out_of_memory() -> 
         ensure!(value(key).is_none(), "{key} denies access to GPUs, at least in systemd 249");
     }
     ensure!(value("CapabilityBoundingSet") == Some(""), "this protects the clock instead");
+    let families = value("RestrictAddressFamilies").unwrap_or_default();
+    ensure!(families.contains("AF_NETLINK"), "the node asks the kernel through it who calls");
     if !(has("systemd-analyze") && has("systemd-sysusers")) {
         return Ok(());
     }

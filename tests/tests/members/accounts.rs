@@ -2,7 +2,7 @@
 
 use anyhow::{Context, ensure};
 use serde_json::json;
-use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, repository};
+use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, repository, until};
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use std::path::Path;
 use tokio::process::Command;
@@ -135,6 +135,39 @@ async fn another_user_cannot_read_a_store_that_an_older_release_left_open() -> a
         mesh.start(0).await?;
         let found = readable().await?;
         ensure!(found == own_file && data.metadata()?.mode() & 0o777 == mode, "{found}");
+    }
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_sandboxed_agent_does_not_count_as_the_nodes_own_user() -> anyhow::Result<()> {
+    if starling_fixtures::lacks_sandbox() {
+        return Ok(());
+    }
+    let mut mesh = TestMesh::new("accounts-sandbox")?;
+    mesh.add("server", Role::Server).await?;
+    mesh.submit(0, &Job::tiny("sandbox", 100)).await?;
+    let directory = tempfile::tempdir()?;
+    let script = r#"port="${OPENAI_BASE_URL##*:}"
+        for key in none "$OPENAI_API_KEY"; do
+            exec 3<>"/dev/tcp/127.0.0.1/${port%/v1}"
+            cat >&3 <<<"GET /tokenizer_info HTTP/1.1"$'\r\n'"authorization: Bearer $key"$'\r\n\r'
+            read -r _ status _ <&3 && statuses+=" $status"
+        done
+        echo "statuses:$statuses" >&2; exit 1"#;
+    std::fs::write(directory.path().join("agent.sh"), script)?;
+    for network in ["model", "open"] {
+        let directory = directory.path().display().to_string();
+        mesh = mesh.with_arguments(&["--agent-sandbox", "--agent-dir", &directory, "--agent-network", network]);
+        let client = mesh.add(network, Role::Client { agent: "bash agent.sh".into(), worker: false, slots: 1 }).await?;
+        let failure = until("the agent has called", super::LIMIT, async || {
+            let status = mesh[client].admin("/status").await.map_err(|e| format!("{e:#}"))?;
+            status["agents"]["last_failure"].as_str().map(str::to_owned).ok_or_else(|| status["agents"].to_string())
+        })
+        .await?;
+        ensure!(failure.contains("statuses: 401 200"), "{network}: {failure}");
+        mesh.stop(client).await?;
     }
     mesh.passed();
     Ok(())

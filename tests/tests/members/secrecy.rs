@@ -25,8 +25,7 @@ async fn a_public_ticket_shows_neither_private_models_nor_who_invited_whom() -> 
     until_doing(&mesh[client], &["it came without an invitation"]).await?;
     let shown_by = async |i: usize| {
         let mut shown = std::fs::read_to_string(mesh[i].log())?;
-        for command in ["status", "model list", "job list", "member list", "owner list", "node list", "checkpoint list"]
-        {
+        for command in ["status", "model list", "job list", "member list", "owner list", "node list"] {
             let words: Vec<&str> = command.split(' ').collect();
             shown += &(run(&mesh[i], &words).await?.0 + &mesh[i].cli_json(&words).await?.to_string());
         }

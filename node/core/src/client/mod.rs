@@ -433,11 +433,13 @@ impl Client {
 
     fn why_no_model(&self, models: &[ModelName]) -> String {
         let core = &self.0.core;
-        let known = core.models().list();
+        let known = core.models().with_private();
         if known.is_empty() && core.is_cut_off() {
             "no other node of the mesh is reachable yet".into()
         } else if known.is_empty() {
             "no model is known on this mesh yet: submit a job".into()
+        } else if known.iter().any(|a| a.running_job.is_some() && core.models().is_private(&a.model)) {
+            "no job takes untrusted clients: a member's `starling ticket` invites this node".into()
         } else if models.is_empty() {
             "no job runs on this mesh".into()
         } else {

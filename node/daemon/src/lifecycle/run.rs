@@ -126,8 +126,11 @@ async fn start(
     let identity = Identity::load_or_create(data.path())?;
     let joining = Joining::new(data, identity.node_id(), ticket)?;
     let planned = joining.planned()?;
-    let options =
-        RocksOptions { quota_bytes: settings.store_quota_bytes, ..RocksOptions::within(settings.store_memory_bytes) };
+    let options = RocksOptions {
+        quota_bytes: settings.store_quota_bytes,
+        leaves_a_tenth: planned.is_of_volunteer(identity.node_id()),
+        ..RocksOptions::within(settings.store_memory_bytes)
+    };
     let folder = data.store();
     let store = tokio::task::spawn_blocking(move || RocksStore::open(folder, &options)).await?;
     let traffic = Arc::new(TrafficMeter::load(data, settings.guest.traffic_limit_bytes, wall_clock()));
@@ -231,11 +234,11 @@ async fn start(
         && sandbox.network == Network::Model
     {
         // Sandboxed agents get a port with the model's routes alone: the node's own port has routes that begin and end
-        // jobs, and asks for no token unless one was set.
+        // jobs, and asks its own user for no key.
         let listener = TcpListener::bind("127.0.0.1:0").await?;
         sandbox.model = Some(ModelApi { named: address, answers: listener.local_addr()? });
         let routes = metrics.count_requests(gateway.model_router().merge(http::protect(&gateway, axum::Router::new())));
-        for_agents = Some(http::serve(listener, None, http::guard(routes, &settings.http), shutdown.clone()));
+        for_agents = Some(http::serve(listener, None, http::guard_sandbox(routes, &settings.http), shutdown.clone()));
     }
     let deployed = agent.as_ref().is_some_and(|agent| agent.deployed);
     let bundles = deployed.then(|| Bundles::new(core.clone(), data.path().join("agents"))).transpose();

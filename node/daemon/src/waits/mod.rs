@@ -167,7 +167,7 @@ fn found(node: &Node) -> Vec<DetectedWait> {
     found.extend(missed(node));
     found.extend(agents(node));
     let is_told = found.iter().any(|wait| wait.reason == Reason::NoModel);
-    if !is_told && core.models().list().is_empty() && node.arrivals.models().is_empty() {
+    if !is_told && core.models().with_private().is_empty() && node.arrivals.models().is_empty() {
         found.push(DetectedWait::new(Reason::NoModel, "", "no model is known yet: submit a job"));
     }
     found.extend(node.backend.client().waits_for().into_iter().map(|(asked, message)| {
