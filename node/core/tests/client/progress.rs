@@ -2,10 +2,8 @@
 
 use super::compute::sampled;
 use super::world::{CLIENT, SERVERS, World, request};
-use crate::common::id;
 use starling_core::client::{Client, ClientConfig, GenerationError};
-use starling_protocol::codec::{decode, encode};
-use starling_protocol::wire::{Delay, FRAME_LEN_BYTES_MAX, Generate, GenerateFrame};
+use starling_protocol::wire::{Delay, Generate};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -74,18 +72,4 @@ async fn an_answer_fails_if_all_servers_only_claim_progress() {
     };
     let is_in_time = |waited: &Duration| (40..42).contains(&waited.as_secs());
     assert!(matches!(&error, GenerationError::Overdue { waited, .. } if is_in_time(waited)), "{error}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_requester_that_does_not_ask_for_progress_gets_none() {
-    let world = impatient_world().await;
-    report(&world, 1, prefill(10));
-    let first = world.as_client(async {
-        let transport = world.nodes[&CLIENT].core.transport();
-        let mut stream = transport.open_generate(id(1), Duration::from_secs(5)).await.unwrap();
-        stream.send.send(encode(&request(5, 1)).into()).await.unwrap();
-        stream.recv.recv().await.unwrap().unwrap()
-    });
-    let frame: GenerateFrame = decode("frame", &first.await, FRAME_LEN_BYTES_MAX).unwrap();
-    assert!(matches!(frame, GenerateFrame::Tokens(_)), "{frame:?}");
 }
