@@ -171,13 +171,15 @@ class Rewards:
         def log_metric(name: str, value: float) -> None:
             logged.append((name, float(value)))
 
+        def log_extra(column: str, values: Any) -> None:
+            self._notices.add(f"log_extra: the column `{column}` is not stored, because episodes keep only numbers; use `log_metric`")
+
         logged: list[tuple[str, float]] = []
         row = {name: value for name, value in task.items() if name not in ("prompt", "completion")}
         # A function may change its arguments, which the next one must not see.
         rows = [copy.deepcopy({**row, "prompts": it.prompt, "completions": it.value, "completion_ids": it.ids}) for it in completions]
         arguments: dict[str, Any] = {name: [row[name] for row in rows] for name in rows[0]}
-        # There is no table of completions to which `log_extra` could add a column.
-        arguments.update(trainer_state=self.state, log_metric=log_metric, log_extra=lambda column, values: None)
+        arguments.update(trainer_state=self.state, log_metric=log_metric, log_extra=log_extra)
         if completions[0].environment is not None:
             arguments["environments"] = [completion.environment for completion in completions]
         with calls.slot(self._scoring):

@@ -8,7 +8,7 @@ import unittest
 from harness import Node, starling
 from small_jobs import ROWS, Case
 
-CONTEXT_BYTES = 50_000
+CONTEXT_BYTES = 32_000
 
 
 class Judge(http.server.BaseHTTPRequestHandler):
@@ -29,9 +29,9 @@ class Judge(http.server.BaseHTTPRequestHandler):
 
 
 def agent(episode):
-    """Its first call has the mark, and each further one adds a conversation of 400 bytes."""
+    """Its first call has the mark, and each call adds a conversation of 400 bytes, of which the engine computes few."""
     for call in range(episode.task["calls"]):
-        episode.chat([{"role": "user", "content": str(call or "MARK").ljust(400, "x")}], max_tokens=1)
+        episode.chat([{"role": "user", "content": str(call or "MARK").rjust(400, "x")}], max_tokens=1)
     return 7
 
 
@@ -42,7 +42,7 @@ class Judged(Case):
         self.addCleanup(service.server_close)
         self.addCleanup(service.shutdown)
         node = Node(self, self.out / "node", "node", "run", "--service", f"wise=http://127.0.0.1:{service.server_port}/v1")
-        sets = [starling.TaskSet(name, [{"calls": calls}], [{"calls": 1}]) for name, calls in {"fits": 70, "exceeds": 130}.items()]
+        sets = [starling.TaskSet(name, [{"calls": calls}], [{"calls": 1}]) for name, calls in {"fits": 65, "exceeds": 85}.items()]
         judges = [{"name": "marked", "rubric": "It has the mark.", "service": "wise", "model": "any"}]
         keys = {"judges": judges, "reward_weight": 0, "evaluate": {"at_end": True, "samples": 1}}
         job = self.train(data=node.data, tasks=sets, agent=agent, **keys)

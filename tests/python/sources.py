@@ -115,6 +115,21 @@ class Rows(Case):
             self.train(tasks=[ROWS[0], {**ROWS[1], "image": image}], reward=correct)
         self.train(tasks=[{**ROWS[0], "target": image, "image": "cat.png"}], reward=correct).wait()
 
+    def test_metrics_and_columns_that_are_not_kept_are_named(self):
+        def reward(completions, log_metric, log_extra, **_):
+            log_extra("parsed", completions)
+            for number in range(17):
+                log_metric(f"z{number:02}", number)
+            log_metric("z" * 200, 1)
+            return [1] * len(completions)
+
+        job = self.train(tasks=ROWS, heldout=ROWS, reward=reward, evaluate={"at_end": True, "samples": 2}).wait()
+        self.assert_told("log_extra: the column `parsed` is not stored")
+        self.assertNotIn("heldout_metrics/tasks/z16", job.evaluations[-1].metrics)
+        log = (NODE["data"] / "node.log").read_text()
+        self.assertRegex(log, r'only \d+ metrics of the agent fit into the record, without \["z{129}"\]')
+        self.assertRegex(log, r'last evaluation of tasks: only 16 metrics .*"z16"')
+
     def test_a_preview_shows_what_trains_and_moves_no_weights(self):
         model, rows = self.publish(), [{**row, "source": "a"} for row in chats(ROWS)]
         shown = str(starling.preview(model=model, transcripts=rows, tasks=ROWS, rows=1, **NODE))

@@ -77,7 +77,9 @@ pub fn tokenize_with(
     defaults: &RequestDefaults,
 ) -> Result<TokenizedRow, TranscriptError> {
     let Row { content, mut notes, unused_columns } = Row::read(line)?;
-    if let Some(name) = format.image_token().and_then(|_| row::image_column(line)) {
+    if let Some(name) =
+        format.image_token().and_then(|_| row::image_column(line).or_else(|| row::image_path_column(line)))
+    {
         return Err(TranscriptError::Refused(format!("column `{name}`: {NOT_IN_TRANSCRIPTS}")));
     }
     let sequences = match content {

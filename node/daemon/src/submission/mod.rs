@@ -50,7 +50,7 @@ const EPISODES_PER_STEP_MAX: u64 = 130_000;
 pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChecked, AdminError> {
     Box::pin(resume::resolve(node, s)).await?;
     let mut warnings = refuse_early(node, s).await?;
-    warnings.extend(rows::check_template(node, s).await.unwrap_or_default());
+    warnings.extend(rows::check_template(node, s).await?);
     Ok(JobChecked { model: s.spec.model.clone(), warnings, fit: capacity::fit(node, s).await })
 }
 

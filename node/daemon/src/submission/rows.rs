@@ -36,15 +36,14 @@ pub(super) struct Tokenized {
 pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized, AdminError> {
     store_files(node, &mut s).await?;
     let (mut warnings, mut unlike_trl, checks_prompts) = (Vec::new(), Vec::new(), s.check_prompts);
-    if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts && !has_functions(&s.spec, &TOOLS) {
-        let warnings = check_template(node, &s).await.unwrap_or_default();
+    if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts {
+        let warnings = check_template(node, &s).await?;
         return Ok(Tokenized { submission: s, warnings, notes: Vec::new() });
     }
     let (files, node) = (JobModel::trained(&s).small_files(node).await?, node.clone());
     let work = move || {
         let tokenizer = SetTokenizer::new(node, &files, requests::defaults(&s.spec))?;
-        check_tool_calls(&tokenizer.format, &s.spec)?;
-        warnings.extend(template_warnings(&tokenizer.format, &s.spec));
+        warnings.extend(check_format(&tokenizer.format, &s.spec)?);
         for (name, file, is_supervised) in
             files_of(&mut s).filter(|(.., is_supervised)| *is_supervised || checks_prompts)
         {
@@ -65,14 +64,13 @@ pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized,
     blocking(work).await.map_err(AdminError::failed)?
 }
 
-/// The warnings about the model's chat template; `None` if its files cannot be read, which the import reports.
-pub(super) async fn check_template(node: &Node, submission: &Submission) -> Option<Vec<String>> {
-    let model = JobModel::trained(submission);
-    let files = tokio::time::timeout(TEMPLATE_WAIT_MAX, model.small_files(node)).await.ok()?.ok()?;
+/// [`check_format`] for the job's model, unless its files cannot be read, which the import reports.
+pub(super) async fn check_template(node: &Node, submission: &Submission) -> Result<Vec<String>, AdminError> {
+    let files = JobModel::trained(submission).small_files(node);
+    let Ok(Ok(files)) = tokio::time::timeout(TEMPLATE_WAIT_MAX, files).await else { return Ok(Vec::new()) };
     let spec = submission.spec.clone();
-    blocking(move || model_files::chat_format(&files).ok().map(|format| template_warnings(&format, &spec)))
-        .await
-        .ok()?
+    let check = move || model_files::chat_format(&files).map_or(Ok(Vec::new()), |format| check_format(&format, &spec));
+    blocking(check).await.map_err(AdminError::failed)?
 }
 
 /// Whether the job's script has functions in one of these `arguments`.
@@ -95,7 +93,9 @@ fn check_tool_calls(format: &ChatFormat, spec: &JobSpec) -> Result<(), AdminErro
     }
 }
 
-fn template_warnings(format: &ChatFormat, spec: &JobSpec) -> Vec<String> {
+/// Refuses a chat format that does not suit the job, and returns warnings. Blocks.
+fn check_format(format: &ChatFormat, spec: &JobSpec) -> Result<Vec<String>, AdminError> {
+    check_tool_calls(format, spec)?;
     let uses_no_tools = has_functions(spec, &["reward", "environment"]) && !has_functions(spec, &TOOLS);
     let warning = |problem: &TemplateProblem| {
         let effect = match problem {
@@ -108,7 +108,7 @@ fn template_warnings(format: &ChatFormat, spec: &JobSpec) -> Vec<String> {
         };
         Some(format!("model: {effect}, because {problem}"))
     };
-    format.problems().iter().filter_map(warning).chain(requests::warnings(format, spec)).collect()
+    Ok(format.problems().iter().filter_map(warning).chain(requests::warnings(format, spec)).collect())
 }
 
 /// `POST /jobs/preview`. The collector deletes the rows, which no job names.

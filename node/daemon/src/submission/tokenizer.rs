@@ -111,7 +111,7 @@ impl SetTokenizer {
     fn row(&self, rows: Rows, line: &str) -> anyhow::Result<(TokenizedRow, usize)> {
         match rows {
             Rows::Prompts | Rows::SomePrompts => check_prompt_images(&self.format, line)?,
-            // An agent may open the files itself, and a transcript has its whole prompt in its messages.
+            // An agent may open the files itself, and transcripts have a check of their own.
             Rows::Tasks | Rows::Transcripts => {}
         }
         let mut row = match rows {

@@ -231,7 +231,8 @@ fn rows_with_images_are_prompts_and_no_transcripts() {
             .to_string()
             .contains("got 0")
     );
-    for row in [json!({ "messages": [asked, answer] }), json!({ "messages": [user("q"), answer], "image": image })] {
+    let with_column = |image: Value| json!({ "messages": [user("q"), answer], "image": image });
+    for row in [json!({ "messages": [asked, answer] }), with_column(image), with_column("cat.png".into())] {
         assert!(
             tokenize(&format, &row.to_string()).unwrap_err().to_string().contains("transcripts cannot have images")
         );

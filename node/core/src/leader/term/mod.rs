@@ -33,6 +33,7 @@ use parking_lot::Mutex;
 use replay::Replayer;
 use starling_checkpoint::ModelShape;
 use starling_compute::{ComputeError, StepInput, Stepped, TrainerHealth};
+use starling_protocol::assignment::Purpose;
 use starling_protocol::control::{ControlEntry, JobEnd, JobState, ModelState, Refusal};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
@@ -51,7 +52,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, MissedTickBehavior, timeout};
-use warnings::StepWarnings;
+use warnings::{Reported, StepWarnings};
 
 /// Holders are asked for their lists when no announcement came for this long.
 const QUIET: Duration = Duration::from_secs(2);
@@ -417,9 +418,14 @@ impl<'a> JobRun<'a> {
             }
             self.leader.note_ended(&v.rollout);
             let to_score = self.source.score_rollout(&v.rollout);
+            let is_evaluated = v.rollout.purpose != Purpose::Train;
+            let evaluated = is_evaluated.then(|| (v.rollout.task.set.clone(), Reported::of([&v.rollout])));
             let admission = self.leader.with_ledger(|l| l.handle_rollout(v));
             if let Some(Admission::Accepted) = &admission {
                 self.held_out.add(to_score);
+                if let Some((set, metrics)) = evaluated {
+                    self.warnings.note_evaluated(set, &metrics);
+                }
             }
             match (admission, bundle) {
                 (Some(Admission::Invalid(why)), _) => {
@@ -573,6 +579,7 @@ impl<'a> JobRun<'a> {
         if let Some(e) = evaluated.and_then(|e| self.held_out.complete(self.leader, &*self.source, e)) {
             let (when, scores) = (words::when(e.phase), words::scores(&e.scores));
             tracing::info!(model = %self.leader.model, version = %e.version, "evaluated {when}: {scores}");
+            self.warnings.observe_evaluation(&self.spec, &e);
             self.propose(ControlEntry::EvaluationCompleted(e.clone())).await?;
             self.leader.with_ledger(|l| l.handle_evaluated(e));
             (self.collecting_since, self.may_lack_pin) = (Instant::now(), true);

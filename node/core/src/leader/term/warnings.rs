@@ -1,12 +1,16 @@
 //! What the last steps give reason to warn of, for the log and the status.
 
 mod idle;
+mod unlisted;
 
 use super::{Attempt, Training};
 use idle::Idle;
 use starling_protocol::alarm::{MismatchAlarm, MismatchWatch};
+use starling_protocol::control::EvaluationCompleted;
 use starling_protocol::job::JobSpec;
 use starling_protocol::step::{AdviceWatch, RewardDrop, RewardWatch, StepGrammar, StepImages, StepMetrics};
+use std::collections::BTreeMap;
+pub(super) use unlisted::Reported;
 
 pub(super) struct StepWarnings {
     mismatch_limit: f64,
@@ -21,6 +25,10 @@ pub(super) struct StepWarnings {
     advice: AdviceWatch,
     rewards: RewardWatch,
     reward_drop: Option<RewardDrop>,
+    /// The metrics of the running evaluation's episodes, by task set.
+    evaluated: BTreeMap<String, Reported>,
+    /// The metrics that the last evaluation left out, for the status.
+    unlisted: Vec<String>,
 }
 
 impl StepWarnings {
@@ -35,6 +43,8 @@ impl StepWarnings {
             advice: AdviceWatch::default(),
             rewards: RewardWatch::default(),
             reward_drop: None,
+            evaluated: BTreeMap::new(),
+            unlisted: Vec::new(),
         }
     }
 
@@ -70,13 +80,29 @@ impl StepWarnings {
         let of_grammars = metrics.grammar.as_ref().and_then(StepGrammar::warning);
         let of_images = metrics.images.as_ref().and_then(StepImages::warning);
         self.left_out = metrics.left_out.iter().map(ToString::to_string).chain(of_images).chain(of_grammars).collect();
+        let rollouts = t.batch.groups.iter().flat_map(|group| &group.rollouts).map(|accepted| &accepted.rollout);
+        self.left_out.extend(Reported::of(rollouts).missing_in(metrics.rollout_stats.as_ref()));
         for left_out in &self.left_out {
             tracing::warn!(%model, %version, "{left_out}");
         }
     }
 
+    pub(super) fn note_evaluated(&mut self, set: String, metrics: &Reported) {
+        self.evaluated.entry(set).or_default().merge(metrics);
+    }
+
+    /// Logs the metrics that an evaluation leaves out.
+    pub(super) fn observe_evaluation(&mut self, spec: &JobSpec, evaluation: &EvaluationCompleted) {
+        let unlisted = std::mem::take(&mut self.evaluated).into_iter().filter_map(|(set, reported)| {
+            let missing = reported.missing_in(evaluation.scores.get(&set)?.rollout_stats.as_ref())?;
+            Some(format!("last evaluation of {set}: {missing}"))
+        });
+        self.unlisted = unlisted.inspect(|notice| tracing::warn!(model = %spec.model, "{notice}")).collect();
+    }
+
     pub(super) fn notices(&self) -> impl Iterator<Item = String> {
         let left_out = self.left_out.iter().map(|left_out| format!("last step: {left_out}"));
+        let left_out = left_out.chain(self.unlisted.iter().cloned());
         let dropped = self.reward_drop.iter().map(ToString::to_string);
         self.idle.iter().map(ToString::to_string).chain(self.alarm.clone()).chain(dropped).chain(left_out)
     }

@@ -6,7 +6,7 @@ use serde_json::{Map, Value};
 use starling_api::types::jobs::{ModelSource, Submission};
 use starling_gateway::agentjet::{ConfigError, Configured, collection_rule};
 use starling_protocol::advantage::AdvantageRule;
-use starling_protocol::algorithm::{KlEstimator, Preset, ReferenceKl};
+use starling_protocol::algorithm::{Aggregation, AlgorithmSpec, KlEstimator, Objective, Preset, ReferenceKl};
 use starling_protocol::job::{EvaluateSpec, JobError, JobSpec, Sampling, Schedule, ScheduleShape, TrainerSpec};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::roster::Strangers;
@@ -110,6 +110,10 @@ const KEYS_OF_FIELDS: &[(&str, &str)] = &[
     ("trainer.minibatches", "ajet.trainer_common.mini_batch_num"),
     ("trainer.schedule.warmup_steps", "ajet.trainer_common.optim.lr_warmup_steps"),
     ("trainer.schedule.final_fraction", "ajet.trainer_common.optim.min_lr_ratio"),
+    ("algorithm.objective.clip.low", "actor_rollout_ref.actor.clip_ratio_low"),
+    ("algorithm.objective.clip.high", "actor_rollout_ref.actor.clip_ratio_high"),
+    ("algorithm.objective.clip.ratio_max", "actor_rollout_ref.actor.clip_ratio_c"),
+    ("algorithm.entropy_bonus", "actor_rollout_ref.actor.entropy_coeff"),
     ("trainer.lora.rank", "ajet.lora.lora_rank"),
     ("trainer.lora.alpha", "ajet.lora.lora_alpha"),
     ("trainer.lora.targets", "ajet.lora.target_modules"),
@@ -187,7 +191,7 @@ impl Keys {
         for key in left {
             let is_verls = key.split_once('.').is_some_and(|(section, _)| VERL_SECTIONS.contains(&section));
             let why = IGNORED.iter().find(|(start, _)| key.starts_with(start)).map(|(_, why)| *why);
-            match why.or(is_verls.then_some("it configures verl, and only the section `ajet` is read")) {
+            match why.or(is_verls.then_some("it configures verl, of which only the loss is read")) {
                 Some(why) => configured.ignored.push((key, why.to_owned())),
                 None => configured.unknown.push(key),
             }
@@ -332,6 +336,8 @@ fn trainer(keys: &mut Keys, steps: u64, max_tokens: u32) -> Result<TrainerSpec, 
     let estimator = keys.word("ajet.trainer_common.kl_loss_type", &kinds)?.unwrap_or(KlEstimator::K3);
     algorithm.kl = ReferenceKl { estimator, coefficient: if uses_kl { coefficient } else { 0.0 } };
 
+    read_verls_loss(keys, &mut algorithm)?;
+
     let rank = keys.count("ajet.lora.lora_rank")?.unwrap_or(0);
     let alpha = keys.number("ajet.lora.lora_alpha")?;
     let targets = keys.read("ajet.lora.target_modules", "all-linear, or a list of q_proj, k_proj, …", |v| match v {
@@ -355,6 +361,33 @@ fn trainer(keys: &mut Keys, steps: u64, max_tokens: u32) -> Result<TrainerSpec, 
         lora: (rank > 0).then_some(lora),
         ..ours
     })
+}
+
+/// The settings of the loss for which the section `ajet` has no keys.
+fn read_verls_loss(keys: &mut Keys, algorithm: &mut AlgorithmSpec) -> Result<(), ConfigError> {
+    const ACTOR: &str = "actor_rollout_ref.actor";
+    keys.word(&format!("{ACTOR}.policy_loss.loss_mode"), &[("vanilla", ())])?;
+    let mut actor = |key: &str| keys.number(&format!("{ACTOR}.{key}")).map(|number| number.map(narrow));
+    algorithm.entropy_bonus = actor("entropy_coeff")?.unwrap_or(algorithm.entropy_bonus);
+    if let Objective::Clip { low, high, ratio_max } = &mut algorithm.objective {
+        let both = actor("clip_ratio")?;
+        *low = actor("clip_ratio_low")?.or(both).unwrap_or(*low);
+        *high = actor("clip_ratio_high")?.or(both).unwrap_or(*high);
+        *ratio_max = actor("clip_ratio_c")?;
+    }
+    let modes = [
+        ("token-mean", Aggregation::TokenMean),
+        ("seq-mean-token-mean", Aggregation::SequenceMean),
+        ("seq-mean-token-sum", Aggregation::SequenceSum { divisor: 1.0 }),
+    ];
+    if let Some(aggregation) = keys.word(&format!("{ACTOR}.loss_agg_mode"), &modes)? {
+        algorithm.aggregation = aggregation;
+    }
+    let divides = keys.read("algorithm.norm_adv_by_std_in_grpo", "true or false", Value::as_bool)?;
+    if divides == Some(false) && algorithm.advantage == AdvantageRule::Grpo {
+        algorithm.advantage = AdvantageRule::MeanOnly;
+    }
+    Ok(())
 }
 
 #[expect(clippy::cast_possible_truncation, reason = "settings are f32; one beyond its range is refused by its job")]
@@ -410,7 +443,7 @@ mod tests {
     target_modules: all-linear
   not_a_key: {deep: 1}
 actor_rollout_ref:
-  actor: {clip_ratio: 0.2}
+  actor: {clip_ratio: 0.2, strategy: fsdp}
 hydra:
   run:
     dir: saved/${now:%Y-%m-%d}
@@ -436,7 +469,7 @@ hydra:
         assert_eq!(configured.unknown, ["ajet.not_a_key.deep"]);
         let ignored: Vec<&str> = configured.ignored.iter().map(|(key, _)| key.as_str()).collect();
         let wanted = [
-            "actor_rollout_ref.actor.clip_ratio",
+            "actor_rollout_ref.actor.strategy",
             "ajet.data.max_prompt_length",
             "ajet.project_name",
             "ajet.rollout.compute_madness_checklist",
@@ -446,10 +479,28 @@ hydra:
     }
 
     #[test]
+    fn verls_settings_of_the_loss_are_honoured() {
+        let actor = "clip_ratio: 0.1, clip_ratio_high: 0.28, clip_ratio_c: 3.0, entropy_coeff: 0.01, \
+                     loss_agg_mode: seq-mean-token-mean, policy_loss: {loss_mode: vanilla}";
+        let file = FILE.replace("clip_ratio: 0.2", actor).replace("reinforce_plus_plus_baseline", "grpo");
+        let got = read(&(file + "algorithm: {norm_adv_by_std_in_grpo: false}\n")).unwrap().0.trainer.algorithm;
+        assert_eq!(got.objective, Objective::Clip { low: 0.1, high: 0.28, ratio_max: Some(3.0) });
+        let others = (got.aggregation, got.advantage, got.entropy_bonus);
+        assert_eq!(others, (Aggregation::SequenceMean, AdvantageRule::MeanOnly, 0.01));
+    }
+
+    #[test]
     fn a_value_that_cannot_be_honoured_is_refused_by_its_key() {
         for (from, to, key, expected, got) in [
             ("num_repeat: 4", "num_repeat: 1", "ajet.rollout.num_repeat", "2 to 256", "1"),
             ("num_repeat: 4", "num_repeat: many", "ajet.rollout.num_repeat", "whole number", "\"many\""),
+            (
+                "clip_ratio: 0.2",
+                "policy_loss: {loss_mode: gpg}",
+                "actor_rollout_ref.actor.policy_loss.loss_mode",
+                "vanilla",
+                "gpg",
+            ),
             ("gamma: 1.0", "gamma: 0.9", "ajet.rollout.gamma", "1, as", "0.9"),
             ("ppo_epochs: 1", "ppo_epochs: 3", "ajet.trainer_common.ppo_epochs", "1, as", "3"),
             ("reinforce_plus_plus_baseline", "gae", "ajet.trainer_common.algorithm.adv_estimator", "grpo", "\"gae\""),

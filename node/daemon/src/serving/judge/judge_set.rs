@@ -65,7 +65,7 @@ const WINNER: Wanted = Wanted { instruction: BY_COMPARISON, in_words: "A, B or =
 /// An episode as judges see it.
 struct ShownEpisode<'a> {
     rollout: &'a AcceptedRollout,
-    /// The text of all its timelines, one after the other.
+    /// The text of all its timelines, in the order in which they ended.
     text: String,
 }
 
@@ -188,9 +188,13 @@ impl Judges for JudgeSet {
     async fn scores(&self, job: &JobSpec, task: &str, unjudged: &Unjudged) -> Result<Vec<Scores>, JudgeFailure> {
         let format = self.backend.chat_format(&job.model).await;
         let format = format.map_err(|e| JudgeFailure::NotNow(e.to_string()))?;
-        let show = |rollout: &'_ AcceptedRollout| {
-            let timelines = rollout.rollout.timelines.one_by_one().map(|t| format.decode(&t.tokens));
-            timelines.collect::<Vec<_>>().join("\n\n")
+        let show = |AcceptedRollout { rollout, .. }: &'_ AcceptedRollout| {
+            // A rollout sorts its timelines by their tokens.
+            let last_turn = |timeline: u32| rollout.turns.iter().rposition(|turn| turn.timeline == timeline);
+            let timelines = (0..).zip(rollout.timelines.one_by_one());
+            let mut texts: Vec<_> = timelines.map(|(at, it)| (last_turn(at), format.decode(&it.tokens))).collect();
+            texts.sort_by_key(|(last_turn, _)| *last_turn);
+            texts.into_iter().map(|(_, text)| text).collect::<Vec<_>>().join("\n\n")
         };
         let episodes: Vec<ShownEpisode<'_>> =
             unjudged.rollouts.iter().map(|rollout| ShownEpisode { rollout, text: show(rollout) }).collect();
