@@ -3,6 +3,7 @@
 use anyhow::{Context, ensure};
 use reqwest::Method;
 use serde_json::{Value, json};
+use starling_protocol::Hash;
 use starling_protocol::rollout::read_rollout;
 use starling_storage::{Family, RocksStore, Store};
 use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, until};
@@ -35,7 +36,7 @@ headers = {"authorization": "Bearer " + given[2], "content-type": "application/j
 urllib.request.urlopen(urllib.request.Request(os.environ["OPENAI_BASE_URL"] + "/chat/completions", json.dumps(body).encode(), headers))
 if int(os.environ["STARLING_SEED"]) % 2:
     sys.exit(f"failed with {given}")
-print(json.dumps({"reward": 1, "metrics": {"given": sum(value.endswith("-0123456789abcdef") for value in given), given[0]: 1}}))
+print(json.dumps({"reward": 1, "metrics": {"given": sum(len(value) == 40 for value in given), given[0]: 1}}))
 "#;
 
 /// The values that must appear nowhere, by what they are.
@@ -45,7 +46,8 @@ struct Markers(BTreeMap<String, String>);
 impl Markers {
     /// A new marker.
     fn plant(&mut self, what: &str) -> String {
-        let marker = format!("marker-of-the-{}-0123456789abcdef", what.replace(' ', "-"));
+        // Markers share no part, so the redaction of one cannot hide the leak of another.
+        let marker = Hash::of(what.as_bytes()).to_string()[..40].to_owned();
         self.0.insert(what.into(), marker.clone());
         marker
     }
@@ -142,7 +144,7 @@ async fn an_agent_that_logs_all_it_can_reach_leaks_no_secret() -> anyhow::Result
     let rollouts = until("episodes have ended and failed", LIMIT, async || {
         let text = |error: anyhow::Error| format!("{error:#}");
         let agents = mesh[0].cli_json(&["agent", "list"]).await.map_err(text)?;
-        let list = mesh[0].admin(&format!("/rollouts?job={job}")).await.map_err(text)?;
+        let list = mesh[0].admin(&format!("/rollouts?job={job}&limit=20")).await.map_err(text)?;
         let ids = list["rollouts"].as_array().into_iter().flatten().filter_map(|it| it["id"].as_str());
         let mut shown = BTreeMap::new();
         for id in ids {
@@ -160,8 +162,13 @@ async fn an_agent_that_logs_all_it_can_reach_leaks_no_secret() -> anyhow::Result
     markers.ensure_none_in("a rollout", logged.as_bytes())?;
     mesh.reach(1, LIMIT).await?;
 
-    let mut pages = ["status", "nodes", "members", "jobs", "models", "agents", "rollouts"].map(String::from).to_vec();
-    pages.extend([format!("models/{MODEL}"), format!("steps/{MODEL}")]);
+    let mut pages = ["status", "nodes", "members", "jobs", "models", "agents", "now", "own"].map(String::from).to_vec();
+    pages.extend([
+        format!("leader/{MODEL}"),
+        format!("specs/{job}/{MODEL}"),
+        format!("episodes?job={job}&model={MODEL}&step=1"),
+        format!("steps/{MODEL}"),
+    ]);
     pages.extend(rollouts.keys().map(|id| format!("rollouts/{id}")));
     for node in mesh.nodes() {
         for (page, text) in read_only_pages(node, &pages).await? {
@@ -182,7 +189,7 @@ async fn an_agent_that_logs_all_it_can_reach_leaks_no_secret() -> anyhow::Result
         mesh[0].cli_json(&[command, &["--out", &out.join(name).display().to_string()]].concat()).await?;
         markers.ensure_none_below(&out.join(name))?;
     }
-    ensure!(markers.ensure_none_below(&mesh[1].data().join("bundles"))? >= 2, "the client has the bundle");
+    ensure!(markers.ensure_none_below(&mesh[1].data().join("agents"))? >= 2, "the client has the bundle");
 
     mesh.stop_all().await?;
     for node in mesh.nodes() {

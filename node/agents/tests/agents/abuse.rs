@@ -95,7 +95,7 @@ async fn a_sandbox_shows_the_program_and_hides_the_node() {
     for bad in ["read the key", "wrote to", "saw others"] {
         assert!(!cause.contains(bad), "{cause}");
     }
-    assert!(cause.contains("; open sesame; agent.sh; /tmp/a; /tmp"), "{cause}");
+    assert!(cause.contains("; [door]; agent.sh; /tmp/a; /tmp"), "{cause}");
     let processes = cause.split(" processes").next().and_then(|s| s.rsplit([' ', '\n']).next()?.parse::<u32>().ok());
     assert!(processes.is_some_and(|n| n < 10), "it sees its own processes only: {cause}");
 }

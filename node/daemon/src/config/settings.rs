@@ -131,7 +131,7 @@ impl RunSettings {
         roles.dedup();
         let listen = args.listen.iter().map(|a| listening::multiaddr(a)).collect::<anyhow::Result<Vec<_>>>()?;
         let external = args.external.iter().map(|a| External::parse(a)).collect::<anyhow::Result<Vec<_>>>()?;
-        let http = HttpSettings::new(&args.http).map_err(|e| Refused::Http.mark(e))?;
+        let mut http = HttpSettings::new(&args.http).map_err(|e| Refused::Http.mark(e))?;
         let store_quota_bytes = args.store_quota.as_deref().map(parse_bytes).transpose().context("--store-quota")?;
         if let Some(bytes) = store_quota_bytes.filter(|b| *b < STORE_QUOTA_BYTES_MIN) {
             bail!(
@@ -157,6 +157,10 @@ impl RunSettings {
         }
         let secrets = secrets::of_options(args, &http);
         let agent = agents::runner(&args.agents, data, http.listen, &secrets).map_err(|e| Refused::Agents.mark(e))?;
+        if agent.iter().flat_map(|agent| &agent.sandbox).any(|it| it.network == starling_agents::Network::Open) {
+            // Such agents connect as the node's own user.
+            http.keyless = crate::http::Keyless::Nobody;
+        }
         let engine = args.engine.engine.parse().context("--engine")?;
         let is_without_vllm = matches!(engine, EngineChoice::Builtin | EngineChoice::LlamaCpp);
         if is_without_vllm && args.engine.engine_python.is_some() {
@@ -187,7 +191,7 @@ impl RunSettings {
             agent,
             services: Services::new(&args.agents.service, &args.agents.service_key)
                 .map_err(|e| Refused::Agents.mark(e))?,
-            agent_name: args.agents.agent.clone().unwrap_or_default(),
+            agent_name: super::agent_name::agent_name(args.agents.agent.as_deref().unwrap_or_default()),
             trusts_strangers: args.agents.trust_strangers,
             agents_from: args
                 .agents
