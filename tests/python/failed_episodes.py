@@ -5,6 +5,7 @@ Logit biases script the embedded model, so that it gives one of two answers with
 
 import functools
 import itertools
+import json
 import os
 import shlex
 import subprocess
@@ -12,18 +13,20 @@ import sys
 import threading
 import unittest
 
-from harness import REPOSITORY, Node, acceptance, starling, until
+from harness import PATIENCE, REPOSITORY, Node, acceptance, starling, until
 from small_jobs import NODE, ROWS, SMALL, Case
 
 PROMPT = ROWS[0]["prompt"]
+SAMPLES = 32
+LIMIT_S = round(3 * PATIENCE)
 LEARNING = {
-    "steps": 5,
+    "steps": 2,
     "groups_per_step": 2,
     "group_size": 8,
     "staleness_max": 0,
     "seed": 1,
     "trainer": {"learning_rate": 3e-4},
-    "evaluate": {"at_start": True, "at_end": True, "samples": 48},
+    "evaluate": {"at_start": True, "at_end": True, "samples": SAMPLES},
 }
 PROGRAM = """
 import os, subprocess, time, starling
@@ -41,6 +44,20 @@ def solve(episode):
     {}
 
 starling.run(solve)
+"""
+# It imports almost nothing, so that its start takes no noticeable part of its time limit, even on a busy machine.
+HANGING = """
+import _socket, posix, time
+
+env = posix.environ
+body = b'REQUEST'.replace(b"MODEL", env[b"STARLING_MODEL"])
+connection = _socket.socket()
+connection.connect(("127.0.0.1", int(env[b"OPENAI_BASE_URL"].split(b":")[2].split(b"/")[0])))
+head = b"POST /v1/chat/completions HTTP/1.0\\r\\nHost: 127.0.0.1\\r\\nAuthorization: Bearer %s\\r\\nContent-Length: %d\\r\\n\\r\\n"
+connection.sendall(head % (env[b"OPENAI_API_KEY"], len(body)) + body)
+if b'"content":"RIGHT"' not in b"".join(iter(lambda: connection.recv(4096), b"")):
+    time.sleep(3600)
+print('{"reward": 5}')
 """
 
 
@@ -75,9 +92,9 @@ class Coin(Case):
     def assert_learned(self, job, end, right=1, failed=0):
         before, after = job.wait().evaluations
         self.assertAlmostEqual(before.reward, (right + failed) / 2, delta=before.metrics["heldout_ci95/tasks"])
-        self.assertAlmostEqual(before.reward, right + (failed - right) * before.ends[end] / 48)
-        self.assertEqual(sum(before.ends.values()), 48)
-        self.assertLess(after.ends.get(end, 0), 5)
+        self.assertAlmostEqual(before.reward, right + (failed - right) * before.ends[end] / SAMPLES)
+        self.assertEqual(sum(before.ends.values()), SAMPLES)
+        self.assertLess(after.ends.get(end, 0), 3)
 
     def start_node(self, name, *words):
         return Node(self, self.out / name, *words, "--device", "cpu")
@@ -135,13 +152,19 @@ class Programs(Coin):
         job = self.submit(node, steps=1000)
         self.addCleanup(job.stop)
         node.command("agent", "deploy", self.write_program("return no_such_name", "worker"), "--model", job.model)
-        until(lambda: "episodes failed; the newest: agent reported an error: NameError" in str(node.command("agent", "list", "--model", job.model)))
+        why = "episodes failed; the newest: agent reported an error: NameError"
+        until(lambda: why in str(node.command("agent", "list", "--model", job.model)))
 
     def test_a_program_that_hangs_on_the_wrong_answer_teaches_under_the_time_limit_of_the_job(self):
-        agent = self.own_agent("return 5 if is_right else time.sleep(3600)", "worker", 16)
+        request = json.dumps({"model": "MODEL", "messages": PROMPT, "max_tokens": 1, "logit_bias": coin()["bias"]})
+        self.out.mkdir()
+        (self.out / "hangs.py").write_text(HANGING.replace("REQUEST", request).replace("RIGHT", coin()["right"]))
+        agent = ["--agent", shlex.join([sys.executable, "-S", str(self.out / "hangs.py")]), "--slots", "16"]
         node = self.start_node("node", "node", "run", "--role", "server,client", *agent)
-        self.assert_learned(self.submit(node, episode={"time_limit_s": 1}, **LEARNING), "timeout", right=5)
+        self.assert_learned(self.submit(node, episode={"time_limit_s": LIMIT_S}, **LEARNING), "timeout", right=5)
 
+
+class Retries(Coin):
     def test_an_outage_and_a_shorter_limit_of_the_client_lower_no_score(self):
         ending = """if is_first("outage"):
         raise starling.Unavailable("no database")
@@ -168,7 +191,7 @@ class Scripts(Coin):
     def test_exceptions_under_max_error_rate_teach_and_outages_do_not_count(self):
         def agent(episode):
             answer = is_right(episode)
-            if next(calls) == 60:
+            if next(calls) == SAMPLES + 1:
                 raise starling.Unavailable("no database")
             return -1 / answer
 
@@ -177,8 +200,8 @@ class Scripts(Coin):
 
     def test_failures_are_unlearned_although_the_right_answer_earns_nothing(self):
         before, after = self.train(agent=lambda episode: 0 / is_right(episode), max_error_rate=0.9, **LEARNING).wait().evaluations
-        self.assertGreater(before.ends["error"], 12)
-        self.assertLess(after.ends.get("error", 0), 5)
+        self.assertGreater(before.ends["error"], 8)
+        self.assertLess(after.ends.get("error", 0), 3)
 
     def test_an_exception_at_an_answer_that_the_job_cut_off_is_a_limit_and_any_other_stops_the_script(self):
         def agent(episode):
@@ -205,7 +228,7 @@ class Scripts(Coin):
         for of_job, own, reward in [(2, None, 0.75), (600, 2, 1)]:
             calls = itertools.count()
             keys = {"steps": 0, "episode": {"time_limit_s": of_job}, "evaluate": {"at_start": True, "samples": 4}}
-            job = self.train(agent=agent, episode_timeout=own, **keys).wait()
+            job = self.train(agent=agent, episode_timeout=own, concurrency=1, **keys).wait()
             self.assertEqual((job.evaluations[0].reward, job.retries["timeout"]), (reward, 1))
 
 

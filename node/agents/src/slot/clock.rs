@@ -29,7 +29,8 @@ pub(crate) struct Clock<'a> {
 struct Reading {
     /// The monotonic clock stands still while some systems sleep, and the calendar's does not.
     at: (Instant, SystemTime),
-    used: Duration,
+    /// `None` until the program runs: it may wait for many others to be started.
+    used: Option<Duration>,
     was_suspended: bool,
 }
 
@@ -38,7 +39,7 @@ impl<'a> Clock<'a> {
         let of_job = host.time_limit(episode);
         let is_shorter_than_job_s = config.is_time_limit_strict && of_job > Some(config.time_limit);
         let limit = of_job.filter(|_| !is_shorter_than_job_s).unwrap_or(config.time_limit);
-        let reading = Reading { at: (Instant::now(), SystemTime::now()), used: Duration::ZERO, was_suspended: false };
+        let reading = Reading { at: (Instant::now(), SystemTime::now()), used: None, was_suspended: false };
         Self { host: &**host, episode, limit, is_shorter_than_job_s, reading: reading.into(), is_out: Notify::new() }
     }
 
@@ -62,15 +63,16 @@ impl<'a> Clock<'a> {
         if passed.max(calendar.elapsed().unwrap_or_default()) > GAP_MAX {
             reading.was_suspended = true;
         } else if !awaits_model {
-            reading.used += passed;
+            reading.used = reading.used.map(|used| used + passed);
         }
-        if reading.used >= self.limit {
+        if reading.used >= Some(self.limit) {
             self.is_out.notify_one();
         }
     }
 
-    /// Returns once the agent has used up its time.
+    /// Starts to count the agent's time, and returns once that is used up.
     pub(crate) async fn run_out(&self) -> AbortCause {
+        self.reading.lock().used = Some(Duration::ZERO);
         self.is_out.notified().await;
         match self.is_shorter_than_job_s {
             true => AbortCause::ClientTimeLimit { limit: self.limit },

@@ -155,7 +155,7 @@ async fn secrets_in_a_prompt_reach_neither_the_model_nor_the_rollout() {
         let agent = world.begin().await;
         let mut secrets = Secrets::default();
         secrets.add_variable("SEARCH_KEY", "hunter2+hunter2");
-        world.gateway.keep_out(agent.id.to_string().parse().unwrap(), secrets.into());
+        world.gateway.keep_out(agent.id.parse().unwrap(), secrets.into());
         let text =
             if is_redacted { "?k=[SEARCH_KEY] [key]".into() } else { format!("?k=hunter2%2Bhunter2 {}", agent.key) };
         world.script([say("a")]);
