@@ -58,7 +58,8 @@ class Conversation:
             if added or error.status not in (400, 413):
                 raise
             if self._images and error.code == "unsupported_parameter":
-                raise BadPrompt(f"the model cannot take the images in the column `{_images.column_of(self._episode.task)}`: {error}") from None
+                column = _images.column_of(self._episode.task)
+                raise BadPrompt(f"the model cannot take the images in the column `{column}`: {error}") from None
             raise BadPrompt(str(error)) from None
         (choice,) = response["choices"]
         tokens = response["prompt_token_ids"] + choice["token_ids"]
@@ -86,8 +87,8 @@ def complete(node: Node, episode: Episode, notices: Notices) -> Completion:
         return Completion([{"role": "assistant", "content": text_of(conversation.ids)}], conversation.ids, conversation.prompt)
     if not isinstance(prompt, str):
         raise BadPrompt(f"expected a column `prompt` with a text or a list of messages, got {prompt!r:.80} among {list(episode.task)}")
-    if _images.of_task(episode.task):
-        raise BadPrompt(f"with images in the column `{_images.column_of(episode.task)}`, expected a list of messages as `prompt`, got a text")
+    if column := _images.column_of(episode.task):
+        raise BadPrompt(f"with images in the column `{column}`, expected a list of messages as `prompt`, got a text")
     fields = dict(episode.request_fields)
     if fields.pop("chat_template_kwargs", None):
         notices.add("`chat_template_kwargs` has no effect on a prompt that is a text, which gets no chat template")

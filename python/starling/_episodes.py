@@ -228,12 +228,14 @@ class Episodes:
             return
         self._note_suspension()
         if isinstance(error, Unavailable):
-            return self._retry(leases, f"environment unavailable: {error}", fault="environment")
+            self._retry(leases, f"environment unavailable: {error}", fault="environment")
+            return
         cause = str(error) if isinstance(error, Error) else f"the agent raised {type(error).__name__}: {error}"
         first, task = leases[0], _task(leases)
         states = [self._open_state(lease) for lease in leases]
         if not all(states):
-            return self._abort_all(leases, cause)
+            self._abort_all(leases, cause)
+            return
         # An invalid reward is an `Error`, and `sys.exit` is no `Exception`. A limit excuses neither.
         agent_raised = isinstance(self._solver, AgentSolver) and isinstance(error, Exception) and not isinstance(error, Error)
         is_tolerated = self._policy.error_rate_max > 0 and isinstance(error, Exception)
