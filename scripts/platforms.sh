@@ -86,7 +86,9 @@ image() {
   read -ra process < <(python3 -c 'import json, sys; p = json.load(sys.stdin)["process"]
 print(p["user"]["uid"], p["cwd"], *p["env"], p["args"][0])' < "$work/bundle/config.json")
   [ "${process[0]}" != 0 ]
-  bwrap --bind "$work/bundle/rootfs" / --dev /dev --proc /proc --unshare-net --unshare-pid --die-with-parent --chdir "${process[1]}" \
+  local inside=(bwrap --bind "$work/bundle/rootfs" / --dev /dev --proc /proc --unshare-net --unshare-pid --die-with-parent)
+  "${inside[@]}" /usr/bin/env -i /usr/bin/python3 - < tests/python/packaged_node.py
+  "${inside[@]}" --chdir "${process[1]}" \
     setpriv --reuid "${process[0]}" --regid "${process[0]}" --clear-groups env -i "${process[@]:2}" demo --steps 6
 }
 

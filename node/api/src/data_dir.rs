@@ -154,7 +154,11 @@ impl DataDir {
     /// When no node runs on this folder.
     pub fn running(&self) -> anyhow::Result<Running> {
         let path = self.0.join("node.json");
-        let text = std::fs::read_to_string(&path).with_context(|| {
+        let text = std::fs::read_to_string(&path);
+        if text.as_ref().is_err_and(|e| e.kind() == ErrorKind::PermissionDenied) {
+            bail!("{} belongs to another user: run this command as that user, or with sudo", self.0.display());
+        }
+        let text = text.with_context(|| {
             format!(
                 "no node runs on {} (start one with `starling node run` or `starling join`; `--data` names \
                 another directory)",

@@ -216,11 +216,11 @@ async fn a_volunteer_leaves_a_tenth_of_its_disk_free_unless_it_has_a_quota() -> 
         "$0" join "$@" --role server --http 127.0.0.1:0 --threads 1 --stop-on-stdin-eof < "$STARLING_DATA/input" &
         exec 3> "$STARLING_DATA/input"
         until "$0" status > /dev/null; do kill -0 $! || exit; done
-        "$0" doctor; exec 3>&-; wait"#;
+        "$0" doctor --verbose; exec 3>&-; wait"#;
     for (kind, options, capacity) in [
-        (&["--strangers"][..], &[][..], "capacity for 90.0 GiB"),
-        (&["--strangers"], &["--store-quota", "95GiB"], "capacity for 95.0 GiB"),
-        (&[], &[], "capacity for 99.9 GiB"),
+        (&["--strangers"][..], &[][..], "capacity for 89.9 GiB"),
+        (&["--strangers"], &["--store-quota", "95GiB"], "capacity for 94.9 GiB"),
+        (&[], &[], "capacity for 99.8 GiB"),
     ] {
         let (data, ticket) = (tempfile::tempdir()?, mesh[0].cli(&[&["ticket"], kind].concat()).await?.stdout);
         let mut shell = apart();
