@@ -115,7 +115,10 @@ class Study:
         self.report, self._file = directory / "report.md", directory / "study.json"
         if not self._file.exists():
             if self.report.exists():
-                raise Error(f"expected a study or no {self.report.name} in {directory}, got a file that the study's report would replace; name another directory")
+                raise Error(
+                    f"expected a study or no {self.report.name} in {directory}, got a file that the study's report would replace; "
+                    "name another directory"
+                )
             refuse_shared_tasks(settings)
         self._fingerprints = fingerprints({**settings, "budget": budget, "seeds": seeds})
         self._test, self._settings, self._budget, self._seeds = settings.pop("test"), settings, budget, seeds

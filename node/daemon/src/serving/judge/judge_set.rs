@@ -242,6 +242,10 @@ async fn as_much_as_fits<T, F: Future<Output = Result<T, JudgeFailure>>>(
     loop {
         match ask(shown).await {
             Err(JudgeFailure::Failed(_)) if shown > room => shown = room.max(shown * 3 / 4),
+            Ok(answer) if shown < len => {
+                tracing::warn!(shown_bytes = shown, len_bytes = len, "a judge had room only for an episode's end");
+                return Ok(answer);
+            }
             answer => return answer,
         }
     }
