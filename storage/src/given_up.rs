@@ -18,7 +18,7 @@ const PAGE: usize = 256;
 
 /// Adds to `batch` that `step` of `model` belongs to a branch that was given up.
 pub fn note_given_up(batch: &mut Batch, model: &ModelName, step: &StepCommitted) {
-    let key = [PREFIX, model.as_str().as_bytes(), b"@", hex(&step.version.0.to_be_bytes()).as_bytes()].concat();
+    let key = [PREFIX, model.as_str().as_bytes(), b"@", hex(step.version.0.to_be_bytes()).as_bytes()].concat();
     batch.put(Family::Meta, key, encode(&step.consumed));
 }
 
@@ -38,7 +38,7 @@ pub fn is_left_over(store: &dyn Store, rollout: RolloutId) -> Result<bool, Store
 
 /// No model's name has a colon, so no key of [`note_given_up`] is the same.
 fn left_over_key(rollout: RolloutId) -> Vec<u8> {
-    [PREFIX, b"left:", hex(&rollout.0).as_bytes()].concat()
+    [PREFIX, b"left:", hex(rollout.0).as_bytes()].concat()
 }
 
 /// Every rollout that a given-up step consumed or that went with its job, in no order; once for each step.

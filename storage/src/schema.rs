@@ -196,15 +196,15 @@ mod tests {
 
     #[test]
     fn golden_bytes() {
-        assert_eq!(hex(&step_key(&model("m/1"), PolicyVersion(258))), "036d2f310000000000000102");
-        assert_eq!(hex(&log_key(&model("m"), u64::MAX)), "016dffffffffffffffff");
-        assert_eq!(hex(&raft_meta_key(&model("m"), "vote")), "016d766f7465");
+        assert_eq!(hex(step_key(&model("m/1"), PolicyVersion(258))), "036d2f310000000000000102");
+        assert_eq!(hex(log_key(&model("m"), u64::MAX)), "016dffffffffffffffff");
+        assert_eq!(hex(raft_meta_key(&model("m"), "vote")), "016d766f7465");
         let key = job_rollout_key(JobId([0xaa; 16]), Hash([0xbb; 32]));
-        assert_eq!(hex(&key), "aa".repeat(16) + &"bb".repeat(32));
+        assert_eq!(hex(key), "aa".repeat(16) + &"bb".repeat(32));
         assert_eq!(hash_at_end(&key), Some(Hash([0xbb; 32])));
         assert_eq!(split_job_rollout_key(&key), Some((JobId([0xaa; 16]), Hash([0xbb; 32]))));
         assert_eq!(split_job_rollout_key(&key[1..]), None);
-        assert_eq!(hex(&quarantine_key("blobs", &[7, 8])), "05626c6f62730708");
+        assert_eq!(hex(quarantine_key("blobs", &[7, 8])), "05626c6f62730708");
         let hash = Hash([0xbb; 32]);
         assert_eq!(file_key(hash), [b"file/".as_slice(), &hash.0].concat());
         assert_eq!(file_chunk_prefix(hash), [b"file_chunk/".as_slice(), &hash.0].concat());

@@ -73,5 +73,5 @@ fn taken_bytes(store: &dyn Store, key: &[u8]) -> Result<u64, StoreError> {
 }
 
 fn key(episode: EpisodeId) -> Vec<u8> {
-    [b"stranger/", hex(&episode.0).as_bytes()].concat()
+    [b"stranger/", hex(episode.0).as_bytes()].concat()
 }

@@ -252,7 +252,7 @@ async fn read_only_pages(node: &TestNode, pages: &[String]) -> anyhow::Result<Ve
 
 /// Searches every value and file of a stopped node's store, and the messages and tokens of its rollouts, which it returns.
 fn ensure_none_in_store(markers: &Markers, node: &TestNode) -> anyhow::Result<String> {
-    let (store, mut decoded) = (RocksStore::open_read_only(&node.data().join("store"))?, Vec::new());
+    let (store, mut decoded) = (RocksStore::open_read_only(node.data().join("store"))?, Vec::new());
     let place = |part: &dyn std::fmt::Display| format!("{part} in the store of the {}", node.name());
     for family in Family::ALL {
         for (key, value) in store.scan(family, &[], None, usize::MAX)? {

@@ -88,6 +88,7 @@ pub(crate) struct Job {
 
 /// Events from a slot to the runner.
 #[derive(Debug)]
+#[expect(clippy::large_enum_variant, reason = "every other event is a `Done`, and few wait at a time")]
 pub(crate) enum SlotEvent {
     /// The slot can take an episode.
     Ready(usize),

@@ -58,7 +58,7 @@ fn judge_stats(stats: &RunnerStats) -> Outcome {
             let remedy =
                 "Fix the agent and restart the node, or deploy it again: `starling status` shows the failure in full.";
             let effect = "they count against the model if it had answered, and are otherwise run again";
-            Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(&message.to_string()))
+            Outcome::Fault(Finding::new(Fault::AgentFails, what, effect, remedy).saying(message.to_string()))
         }
         _ if stats.ended == 0 => Outcome::NotMeasured("this node's agent has ended no episode yet".into()),
         _ => Outcome::Fine(format!("{} episodes ended, {aborted} lost", stats.ended)),

@@ -54,7 +54,9 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::MEMBERS, async |node, (), query| members::list(&node, query))
         .add(routes::CHANGE_MEMBERS, |node, (), request| to_the_end(members::change(node, request)))
         .add(routes::JOBS, async |node, (), query| Ok(jobs::query(&node, query).await))
-        .add(routes::SUBMIT_JOB, |node, (), job| to_the_end(async move { submission::submit_job(&node, job).await }))
+        .add(routes::SUBMIT_JOB, |node, (), job| {
+            to_the_end(async move { Box::pin(submission::submit_job(&node, job)).await })
+        })
         .add(routes::CHECK_JOB, async |node, (), mut job| submission::check_job(&node, &mut job).await)
         .add(routes::PREVIEW_JOB, |node, (), request| submission::preview(node, request))
         .add(routes::STORE_TASK_CHUNK, |node, (), chunk| task_sets::store_chunk(node, chunk))

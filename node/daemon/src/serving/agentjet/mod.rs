@@ -137,7 +137,7 @@ impl Training for NodeTraining {
     async fn start(&self) -> Result<(), String> {
         let submission = self.configured.lock().clone();
         let submission = submission.ok_or("no configuration yet: call sync_train_config first")?;
-        let report = submit_job(&self.node, submission).await.map_err(|e| e.to_string())?;
+        let report = Box::pin(submit_job(&self.node, submission)).await.map_err(|e| e.to_string())?;
         self.bind(Bound { model: report.model, job: report.job });
         Ok(())
     }
