@@ -210,7 +210,7 @@ class Teachers(Case):
         before, after = (evaluation.metrics["heldout_teacher_kl/tasks"] for evaluation in job.evaluations)
         self.assertLess(after, 0.6 * before)
         self.assertEqual(job.best.step, 12)
-        (step,) = self.train(**keys, reward=lambda **_: [1], evaluate={})
+        (step,) = self.train(**keys, reward=lambda completions, **_: [1] * len(completions), evaluate={})
         # The estimate from a few sampled tokens can be negative.
         self.assertEqual((step.reward, step.metrics["train/teacher_kl"] != 0, step.metrics["train/grad_norm"] > 0), (1, True, True))
 

@@ -12,7 +12,7 @@ from harness import Node, acceptance, starling, until
 from hub_stand_in import TOKEN
 from small_jobs import HUB, NODE, ROWS, Case, chats, command, lines, weights
 
-LORA = {"lora": {"rank": 4}, "learning_rate": 3e-3}
+LORA = {"lora": {"rank": 4, "alpha": 4}, "learning_rate": 3e-3, "schedule": {"shape": "constant"}}
 WITH_KL = {"kl": {"estimator": "k3", "coefficient": 0.01}}
 VARIED = {"tasks": ROWS, "group_size": 4, "staleness_max": 0, "sampling": {"max_tokens": 5, "temperature": 2}}
 

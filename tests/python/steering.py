@@ -6,7 +6,7 @@ import unittest
 from harness import Node, starling, until
 from small_jobs import ROWS, Case
 
-LORA = {"lora": {"rank": 4, "alpha": 32}}
+LORA = {"lora": {"rank": 4}, "schedule": {"shape": "constant"}}
 
 
 def metric(steps, name):

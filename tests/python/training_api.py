@@ -53,15 +53,15 @@ class Training(unittest.TestCase):
             assert {"prompt": prompts[0], "answer": answer[0]} in ROWS and trainer_state.max_steps == 2
             assert bytes(completion_ids[0][:1]).decode() == completions[0][0]["content"][:1]
             log_metric("logged", 7)
-            return [1]
+            return [1] * len(completions)
 
         async def later(completions, **kwargs):
             await asyncio.sleep(0)
-            return [0.5]
+            return [0.5] * len(completions)
 
         job = self.train(
-            reward=[checked, later, lambda **_: [None], lambda **_: [3]], reward_weights=[1, 4, 1, 0], heldout=iter(ROWS[:2]),
-            evaluate={"at_start": True, "every": 1, "samples": 2},
+            reward=[checked, later, lambda answer, **_: [None] * len(answer), lambda answer, **_: [3] * len(answer)],
+            reward_weights=[1, 4, 1, 0], heldout=iter(ROWS[:2]), evaluate={"at_start": True, "every": 1, "samples": 2},
         )  # fmt: skip
         steps = list(job)
         self.assertEqual([(step.number, step.reward) for step in steps], [(1, 3), (2, 3)])
@@ -116,8 +116,8 @@ class Training(unittest.TestCase):
             job.wait()
         self.assertIsInstance(caught.exception.__cause__, ZeroDivisionError)
         for solver, cause in [
-            ({"reward": lambda **_: [1, 2, 3]}, r"expected a list with 1 .* got \[1, 2, 3\]"),
-            ({"reward": lambda **_: 1.0}, r"expected a list with 1 .* got 1.0"),
+            ({"reward": lambda **_: [1, 2, 3]}, r"for each of 2 completions, got \[1, 2, 3\]"),
+            ({"reward": lambda **_: 1.0}, r"for each of 2 completions, got 1.0"),
             ({"agent": lambda episode: episode.task["absent"]}, "the agent raised KeyError: 'absent'"),
             ({"agent": lambda episode: None}, "expected a finite reward.* got None"),
         ]:
@@ -129,7 +129,7 @@ class Training(unittest.TestCase):
 
     def test_a_row_that_no_function_scores_does_not_hold_up_the_job(self):
         def partly(answer, **kwargs):
-            return [None if answer[0] == ROWS[0]["answer"] else 1]
+            return [None if expected == ROWS[0]["answer"] else 1 for expected in answer]
 
         job = self.train(reward=partly, tasks=ROWS[:3], heldout=ROWS[:3], evaluate={"at_end": True, "samples": 3})
         self.assertAlmostEqual(job.wait().evaluations[0].metrics["heldout_metrics/tasks/unscored"], 1 / 3)
@@ -231,7 +231,7 @@ class Processes(unittest.TestCase):
     def start(self, call):
         """Runs a script until its second step, and returns it with its node's process group."""
         node = {**NODE, "data": f"{ROOT.name}/own"}
-        keys = {"reward": "lambda **_: [1]", **{key: repr(value) for key, value in node.items()}}
+        keys = {"reward": "lambda completions, **_: [1] * len(completions)", **{key: repr(value) for key, value in node.items()}}
         code = f"""
 import signal, starling
 signal.signal(signal.SIGINT, signal.default_int_handler)

@@ -294,7 +294,7 @@ async fn a_job_that_takes_nothing_from_strangers_gives_them_neither_episodes_nor
     assert!(matches!(&got, Err(GenerationError::Refused(why)) if why.contains("starling ticket")), "{got:?}");
     let scores = training.world.as_node(id(STRANGER), client.score(&model(), &[1, 2], 1)).await;
     assert!(matches!(&scores, Err(GenerationError::Refused(why)) if why.contains("starling ticket")), "{scores:?}");
-    assert_eq!(training.refusals(), ["ask tiny for completions", "have tiny score texts", "run episodes of tiny"]);
+    assert_eq!(training.refusals(), ["ask tiny for completions", "have tiny score texts"]);
     assert_eq!(training.answer(&training.client(99), request(None, 0, 4)).await, Ok(4), "others are served as before");
 }
 

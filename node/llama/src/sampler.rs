@@ -140,7 +140,8 @@ impl LlamaSampler {
             gpu,
         };
         let thread = std::thread::Builder::new().name("llama-scheduler".into());
-        thread.spawn(move || scheduler.run(&received)).map_err(LlamaError::from)?;
+        let aborts = options.aborts.clone();
+        thread.spawn(move || scheduler.run(&received, &aborts)).map_err(LlamaError::from)?;
         Ok(sampler)
     }
 
@@ -202,9 +203,6 @@ impl LlamaSampler {
 
 impl Drop for LlamaSampler {
     fn drop(&mut self) {
-        if self.process.has_aborted() {
-            self.options.aborts.fetch_add(1, Ordering::Relaxed);
-        }
         self.process.kill();
     }
 }

@@ -13,6 +13,7 @@ use std::collections::VecDeque;
 use std::ops::Range;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
@@ -68,9 +69,11 @@ impl Scheduler {
         Self { link, shape, sizes, is_f32, slots, running, waiting, is_full, state }
     }
 
-    /// Runs until the worker fails or the sampler is dropped.
-    pub(crate) fn run(mut self, commands: &Receiver<Command>) {
+    /// Runs until the worker fails or the sampler is dropped. An abort is counted before the failure shows, because the next
+    /// worker may be planned while this one's sampler is still in use.
+    pub(crate) fn run(mut self, commands: &Receiver<Command>, aborts: &AtomicU32) {
         if let Err(error) = self.serve(commands) {
+            aborts.fetch_add(self.link.process.has_aborted().into(), Ordering::Relaxed);
             self.state.lock().failure = Some(error.to_string());
         }
         self.link.process.kill();

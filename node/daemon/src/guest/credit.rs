@@ -59,10 +59,9 @@ impl Credit {
         loop {
             tokio::time::sleep(ASK_EVERY).await;
             let mut totals = self.totals.lock().clone();
-            // A job may have ended while this node was off.
-            let has_served = |model: &ModelName| !core.models().is_private(model) || totals.counted.contains_key(model);
+            // A model looks private if its job has ended while this node was off.
             let mut models = core.models().with_private();
-            models.retain(|announced| core.is_volunteer(&announced.model) && has_served(&announced.model));
+            models.retain(|announced| core.is_volunteer(&announced.model));
             for announced in models {
                 for _ in 0..PAGES_MAX {
                     let counted = totals.counted.get(&announced.model).copied().unwrap_or_default();
@@ -75,9 +74,12 @@ impl Credit {
                 }
             }
             if *self.totals.lock() != totals {
-                let credit = self.clone();
+                let (credit, mut saved) = (self.clone(), totals.clone());
+                // The file must not name a private model for which this node has done nothing.
+                let has_served = |model: &ModelName| totals.jobs.iter().any(|job| job.model == *model);
+                saved.counted.retain(|model, _| has_served(model) || !core.models().is_private(model));
                 let save = move || {
-                    totals_file::save(&credit.data, FILE, &totals);
+                    totals_file::save(&credit.data, FILE, &saved);
                     *credit.totals.lock() = totals;
                 };
                 let _cancelled = tokio::task::spawn_blocking(save).await;
