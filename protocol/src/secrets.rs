@@ -25,7 +25,7 @@ const PIECE_LEN: usize = 12;
 const RANDOM_LEN_MIN: usize = 16;
 
 /// A range of a text, with the name of the value that it has.
-type Found<'a> = (Range<usize>, &'a str);
+type Match<'a> = (Range<usize>, &'a str);
 
 /// The values to redact, each of which is replaced by its name in brackets. It always knows episodes' keys.
 #[derive(Clone, Default)]
@@ -119,7 +119,7 @@ impl Secrets {
         (!found.is_empty()).then(|| replaced(body, 0..body.len(), found))
     }
 
-    fn find(&self, text: &[u8], is_prompt: bool) -> Vec<Found<'_>> {
+    fn find(&self, text: &[u8], is_prompt: bool) -> Vec<Match<'_>> {
         let mut found = self.find_plain(text, is_prompt);
         if !self.spellings.is_empty() && text.contains(&b'%') {
             // Libraries differ in which characters of a URL they encode, so the text is decoded instead.
@@ -130,7 +130,7 @@ impl Secrets {
         found
     }
 
-    fn find_plain(&self, text: &[u8], is_prompt: bool) -> Vec<Found<'_>> {
+    fn find_plain(&self, text: &[u8], is_prompt: bool) -> Vec<Match<'_>> {
         let mut found = Vec::new();
         for at in memmem::find_iter(text, EPISODE_KEY_PREFIX) {
             let digits_at = at + EPISODE_KEY_PREFIX.len();
@@ -177,7 +177,7 @@ fn percent_decoded(text: &[u8]) -> (Vec<u8>, Vec<usize>) {
 }
 
 /// The `part` of `text`, in which ranges that overlap are replaced together.
-fn replaced(text: &[u8], part: Range<usize>, mut found: Vec<Found<'_>>) -> Vec<u8> {
+fn replaced(text: &[u8], part: Range<usize>, mut found: Vec<Match<'_>>) -> Vec<u8> {
     found.retain(|(range, _)| range.end > part.start && range.start < part.end);
     found.sort_by_key(|(range, _)| (range.start, std::cmp::Reverse(range.end)));
     let mut out = Vec::new();

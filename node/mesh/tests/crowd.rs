@@ -90,6 +90,7 @@ async fn newcomers_meet_a_stream_in_use() {
         start(MeshConfig { bootstrap, ..config(seed) }).await
     };
     let mut nodes = vec![newcomer(2).await];
+    let streaming = nodes[0].id();
     let mut stream = nodes[0].mesh.open_generate(first.id(), LIMIT).await.unwrap();
     // The other side hears of a stream with its first frame.
     stream.send.send(Bytes::from_static(b"x")).await.unwrap();
@@ -99,9 +100,11 @@ async fn newcomers_meet_a_stream_in_use() {
         let answer = next.mesh.call(first.id(), Service::Leader, Bytes::from_static(b"who"), LIMIT).await;
         assert_eq!(&answer.unwrap()[..], next.id().as_bytes(), "node {seed}");
         nodes.push(next);
+        // A node that was closed dials again, and could replace a newcomer whose call has not arrived yet.
+        stop(nodes.extract_if(.., |node| !first.mesh.is_connected(node.id())).collect()).await;
     }
     until("some connections are closed", || first.mesh.connected().len() <= 4).await;
-    assert!(first.mesh.is_connected(nodes[0].id()), "{:?}", first.mesh.connected());
+    assert!(first.mesh.is_connected(streaming), "{:?}", first.mesh.connected());
     stream.send.send(Bytes::from_static(b"x")).await.unwrap();
     assert_eq!(stream.recv.recv().await.unwrap().unwrap(), "x");
     nodes.push(first);

@@ -270,7 +270,8 @@ fn a_setting_changes_only_itself() {
     let default = job("trainer.lora.rank=4").unwrap().trainer;
     let with = |key: &str| job(&format!("trainer.lora.rank=4\n{key}")).unwrap().trainer;
     assert_eq!(with("trainer.learning_rate=3e-3"), TrainerSpec { learning_rate: 3e-3, ..default.clone() });
-    assert_eq!(with("trainer.schedule.warmup_steps=2").schedule, Schedule { warmup_steps: 2, ..default.schedule });
+    let schedule = with("trainer.schedule.final_fraction=0.5").schedule;
+    assert_eq!(schedule, Schedule { final_fraction: 0.5, ..default.schedule });
     assert_eq!(
         with("algorithm.entropy_bonus=0.5").algorithm,
         AlgorithmSpec { entropy_bonus: 0.5, ..default.algorithm }
