@@ -4,7 +4,7 @@ use crate::operations::{JOB, log_of, perform, vote};
 use starling_protocol::Hash;
 use starling_storage::blobs::get_blob;
 use starling_storage::rollouts::{count, get_rollout, list_all};
-use starling_storage::schema::FORMAT_KEY;
+use starling_storage::schema::{FORMAT_KEY, RELEASE_KEY};
 use starling_storage::{Family, FileOp, MemoryStore, SharedStore, Store, StoreError, audit};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,12 +12,12 @@ use std::sync::Arc;
 /// All contents of a store: family, key, hash of the value.
 pub(crate) type Content = BTreeMap<(Family, Vec<u8>), Hash>;
 
-/// The contents of `store` without the format version, which a memory store does not have.
+/// The contents of `store` without its format and release, which a memory store does not have.
 pub(crate) fn content(store: &dyn Store) -> Result<Content, StoreError> {
     let mut all = Content::new();
     for family in Family::ALL {
         for (key, value) in store.scan(family, &[], None, usize::MAX)? {
-            if (family, key.as_slice()) != (Family::Meta, FORMAT_KEY) {
+            if family != Family::Meta || ![FORMAT_KEY, RELEASE_KEY].contains(&key.as_slice()) {
                 all.insert((family, key), Hash::of(&value));
             }
         }
