@@ -14,7 +14,7 @@ suites=(simulator mesh engines cuda ecosystem packages)
 parts_of() {
   case "$1" in
     simulator) echo simulation seeds pools planted long_jobs ;;
-    mesh) echo homes internet timing large_tasks stalls home_machines shared_steps many_models forks guest suspension ;;
+    mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs forks guest suspension ;;
     engines) echo slow engines scaling engine_install pairs int4 images verification volunteers ;;
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments notebook comparisons exports ;;
@@ -158,6 +158,7 @@ first_gpu() {
     STARLING_TEST_QWEN3="$target/models/qwen3" "$venv/bin/python" tests/python/first_gpu.py
 }
 many_models() { ignored many_models; }
+many_jobs() { PATH="$target/release:$PATH" python3 tests/python/runs.py ManyJobs; }
 shared_engines() {
   install_cuda_stub && STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" PATH="$target/release:$PATH" python3 tests/python/shared_engines.py
 }
@@ -217,10 +218,15 @@ home_machines() {
     STARLING_TEST_SMOLLM2="$target/models/SmolLM2-135M-Instruct" PATH="$venv/bin:$PATH" \
       "$venv/bin/python" tests/python/home_machines.py TwoServers RealModel
 }
+second_run() {
+  local venv="$target/venv-wheel"
+  make packages && python3 -m venv "$venv" || return
+  "$venv/bin/pip" install --quiet --disable-pip-version-check --force-reinstall "$target"/packages/*.whl &&
+    STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" PATH="$venv/bin:$PATH" "$venv/bin/python" tests/python/second_run.py
+}
 # It needs STARLING_TEST_PREVIOUS, the program of the previous release.
 previous_release() {
-  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease &&
-    PATH="$target/release:$PATH" python3 tests/python/resuming.py PreviousRelease
+  PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease
 }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::

@@ -23,7 +23,7 @@ These types are in `starling.settings`.
 [The job file](job-file.md) and [Algorithms](../training/algorithms.md#parts) explain their keys, with the defaults and limits.
 """
 SECTIONS = {
-    "Training": "train preview attach resume install_engines copy_model drop_model where TaskSet Job Step Evaluation Preview",
+    "Training": "train preview attach resume evaluate jobs install_engines copy_model drop_model where TaskSet Job Step Evaluation Preview",
     "Agents": "run Episode Message Result Environment Tool ToolRun",
     "Studies": "study Study Trial Conclusion",
     "Exceptions": "Error EpisodeError BudgetExceeded ModelError Unavailable",

@@ -655,8 +655,24 @@ def _sdk_variables(episode: Episode, given: set[str]) -> dict[str, str]:
     return {name: value for name, value in env.items() if name not in given}
 
 
-def run(solve: Callable[[Episode], Any] | None = None, *, environment: Callable[[], Environment] | None = None) -> None:
-    """Runs the episodes that the node sends, with `solve` or each in a new `environment()`, and returns after the last one."""
+def run(
+    solve: Callable[[Episode], Any] | None = None,
+    *,
+    environment: Callable[[], Environment] | None = None,
+    job: str | None = None,
+    data: str | os.PathLike[str] | None = None,
+) -> None:
+    """Runs the episodes that the node sends, with `solve` or each in a new `environment()`, and returns after the last one.
+
+    With `job`, a name or an id, you start the program yourself, and it runs that job's episodes through the node on `data`.
+    That needs the whole package.
+    """
+    if job is not None and (solve is None) != (environment is None):
+        if not __package__:
+            raise ImportError("job: expected the package from the wheel starling-mesh, got a copy of this one file")
+        attach = sys.modules[__package__].attach
+        attach(job, agent=solve, environment=environment, reward_weights=None, change_functions=True, data=data).wait()
+        return
     if solve is None:
         if environment is None:
             raise TypeError("expected either `solve` or `environment`, got neither")

@@ -82,10 +82,10 @@ def tasks(level: str, count: int = 200) -> list[dict[str, str]]:
 
 
 def evaluate(name: str, model: starling.settings.Model, options: argparse.Namespace) -> None:
-    """These jobs all have the default seed, so they play the same rooms, whose seeds no training episode gets."""
+    """These jobs all have the same seed, so they play the same rooms, whose seeds no training episode gets."""
     rows = tasks(options.level, options.episodes)
     settings = {"evaluate": {"at_start": True, "samples": options.episodes}, **LIMITS, **EVALUATIONS[name]}
-    (score,) = starling.train(model=model, tasks=rows, heldout=rows, steps=0, **settings).wait().evaluations
+    (score,) = starling.train(model=model, tasks=rows, heldout=rows, steps=0, seed=0, **settings).wait().evaluations
     print(f"{name}: {score.reward:.3f} ± {score.metrics['heldout_ci95/tasks']:.3f}, ends {score.ends}", flush=True)
 
 

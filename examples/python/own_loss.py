@@ -34,10 +34,10 @@ def main() -> None:
     options = parser.parse_args()
     triples = random.Random(0).sample(list(itertools.permutations(range(10, 100), 3)), 3000)
     rows = [{"prompt": f"max(31, 85, 47) = 85\nmax(92, 14, 60) = 92\nmax{t} =", "answer": str(max(t))} for t in triples]
-    # A name of its own makes each variant start from the untrained model.
     name = f"{'sapo-maxrl' if options.maxrl else 'sapo'}-{options.seed}"
     job = starling.train(
-        model={"name": name, "path": "HuggingFaceTB/SmolLM2-135M-Instruct"},
+        name=name,
+        model="HuggingFaceTB/SmolLM2-135M-Instruct",
         tasks=rows[300:],
         heldout=rows[:300],
         reward=correct,

@@ -38,6 +38,7 @@ def main() -> None:
     parser.add_argument("--model", default="HuggingFaceTB/SmolLM2-135M-Instruct")
     parser.add_argument("--steps", type=int, default=10)
     options = parser.parse_args()
+    has_guest = any(earlier.model == "waiter" for earlier in starling.jobs())
     job = starling.train(
         model={"name": "waiter", "path": options.model},
         roles={"guest": {"model": "guest", "frozen": True}},
@@ -48,8 +49,9 @@ def main() -> None:
         sampling={"max_tokens": 24},
         trainer={"lora": {"rank": 8}},
     )
-    # No episode runs before the iteration, so the copy has the untrained weights.
-    starling.copy_model("waiter", "guest")
+    if not has_guest:
+        # No episode runs before the iteration, so the copy has the untrained weights.
+        starling.copy_model("waiter", "guest")
     for step in job:
         print(f"step {step.number}: reward {step.reward:.3f}", flush=True)
 

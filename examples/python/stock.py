@@ -69,7 +69,7 @@ def main() -> None:
     before = starling.train(model=model, steps=0, evaluate={"at_start": True, "samples": options.episodes}, **common)
     print(f"at first: {before.wait().evaluations[0].reward:.3f}", flush=True)
     job = starling.train(
-        model=model["name"],
+        model=model,
         transcripts={"train": map(transcript, train[:32]), "batch_size": 4, "steps": options.warm_start_steps},
         steps=options.steps,
         groups_per_step=4,

@@ -331,9 +331,12 @@ pub enum StoreCommand {
     /// Delete unused data from a stopped node's store, and free the disk space.
     #[command(after_help = "Example:\n  starling store gc --rollouts-kept 1h")]
     Gc {
-        /// Delete rollouts that a step consumed longer ago than this, and equally old data left by finished jobs.
-        #[arg(long, default_value = "1d", value_name = "TIME")]
-        rollouts_kept: String,
+        /// Delete the oldest history beyond this size, this time only. Default: the node's last --history-quota.
+        #[arg(long, value_name = "SIZE|auto")]
+        history_quota: Option<String>,
+        /// Delete episodes that are older than this, this time only. Default: the node's last --rollouts-kept.
+        #[arg(long, value_name = "TIME|auto")]
+        rollouts_kept: Option<String>,
         /// Also delete chunks that no model in this store references. Do not use this while a step may be in progress,
         /// because its weights are stored before the step is in the log.
         #[arg(long)]
@@ -346,16 +349,7 @@ pub enum StoreCommand {
 pub enum JobCommand {
     /// Submit a job to the mesh.
     #[command(after_help = "Example:\n  starling job submit job.toml")]
-    Submit {
-        /// The job file.
-        file: PathBuf,
-        /// Check that the model can take the `prompt` of the tasks, for agents that send it as it is.
-        #[arg(long)]
-        check_prompts: bool,
-        /// Before any weights are downloaded, write the node's check of the job to standard error, as one line of JSON.
-        #[arg(long)]
-        show_check: bool,
-    },
+    Submit(crate::commands::job::SubmitArgs),
     /// Show a job's first rows as its model will see them, with the trained tokens marked, the lengths of all rows, and
     /// the columns that are not used. Nothing is submitted, and no weights are loaded.
     #[command(after_help = "Example:\n  starling job preview job.toml --rows 5")]
@@ -369,13 +363,13 @@ pub enum JobCommand {
         #[arg(long)]
         heldout: bool,
     },
-    /// Evaluate a model on tasks without training it, and print the mean reward and pass@k. The evaluation waits for
-    /// jobs that are running on the model.
+    /// Score a version under the settings that trained it, and print the mean reward and pass@k. This changes neither
+    /// its job nor what its model serves. A model without a version is evaluated after the jobs that it has.
     #[command(
         after_help = "Example:\n  starling job evaluate tasks/sums/heldout.jsonl --model demo --samples 1024 --greedy 256"
     )]
     Evaluate(Evaluation),
-    /// List the jobs of all models, with their evaluations.
+    /// List the jobs of all models, with their dates, best scores and the disk space that deleting them frees.
     #[command(after_help = "Example:\n  starling job list --json")]
     List {
         /// Also list the jobs of models that were dropped.
@@ -403,7 +397,8 @@ pub enum JobCommand {
     /// Export a job's metrics for TensorBoard, as CSV or as JSON lines.
     #[command(after_help = "Example:\n  starling job export sums --format tensorboard --out runs/sums")]
     Export(ExportArgs),
-    /// Go on with a job, with its settings, adapters and optimizer state. Without --fork, a running job is stopped first.
+    /// Go on with a job, with its settings, adapters and optimizer state. A job that is running is stopped first, unless
+    /// --fork or --from begins a new one.
     #[command(
         after_help = "Examples:\n  starling job resume sums --steps 100\n  starling job resume sums --from peak --fork slower --set trainer.learning_rate=1e-5"
     )]
@@ -413,6 +408,14 @@ pub enum JobCommand {
     Stop {
         /// The job's name, id or id prefix. If several jobs share the name, the running one is used, otherwise the
         /// newest.
+        job: String,
+    },
+    /// Delete a job that is over, with its weights, pins, task sets, episodes and evaluations.
+    ///
+    /// Its submitter and the model's owners may delete it. The weights that the model serves stay.
+    #[command(after_help = "Example:\n  starling job delete 0123abcd")]
+    Delete {
+        /// The job's name, id or id prefix.
         job: String,
     },
 }
@@ -497,19 +500,26 @@ pub enum ModelCommand {
         /// The servers' ids or unique prefixes of them, as shown by `starling node list`.
         servers: Vec<String>,
     },
+    /// Have a job's model serve one of its kept versions again.
+    #[command(after_help = "Examples:\n  starling model use sums\n  starling model use 0123abcd@best")]
+    Use {
+        /// The job, perhaps with a step, `best`, `peak` or a pin. Default: its newest version.
+        #[arg(value_name = "JOB[@VERSION]")]
+        job: ModelVersion,
+    },
     /// Create a model from a version of another one. Both share the stored weights, unless LoRA adapters are merged.
     #[command(
         after_help = "Examples:\n  starling model copy planner-7b@best planner-2\n  starling model copy planner-7b trial-1"
     )]
     Copy {
-        /// The model, with the number of a version or a pin. Default: its newest version.
+        /// The model or job, perhaps with a step, `best`, `peak` or a pin. Default: its newest version.
         #[arg(value_name = "MODEL[@VERSION]")]
         model: ModelVersion,
         /// The new model's name.
         name: ModelName,
     },
-    /// Drop a model: its jobs stop, and its weights are deleted on all nodes. Save them first with `starling checkpoint
-    /// export`.
+    /// Drop a model: its jobs stop, and all nodes delete its weights and episodes. Save them first with `starling
+    /// checkpoint export` and `starling rollout export`.
     ///
     /// Only the model's owners may drop it. Its name remains reserved, so that a node that was offline cannot bring the model back.
     #[command(after_help = "Example:\n  starling model drop planner-7b")]
@@ -564,13 +574,13 @@ pub enum CheckpointCommand {
     /// Write a committed version to a directory that `transformers` can load, or as a GGUF file.
     #[command(after_help = "Example:\n  starling checkpoint export starling-byte --out ./trained")]
     Export {
-        /// The model's name, or NAME@VERSION in place of --version.
+        /// A model, which means what it serves, or a job. NAME@VERSION can stand in place of --version.
         model: String,
         /// The output directory, which must be empty or not exist yet.
         #[arg(long)]
         out: PathBuf,
-        /// The version to write, as `starling checkpoint list` shows it, or a pin such as `best`. Nodes keep the
-        /// weights of the newest five versions and of pinned ones. Default: the newest.
+        /// A step that `starling checkpoint list` shows, `best`, `peak`, a pin, or a policy version such as `v57`.
+        /// Default: the newest.
         #[arg(long)]
         version: Option<String>,
         /// Write the LoRA adapters of a job with `[trainer.lora]` instead, in PEFT format: `adapter_config.json` and
@@ -595,16 +605,16 @@ pub enum CheckpointCommand {
         #[arg(long, conflicts_with = "base")]
         thank_volunteers: bool,
     },
-    /// Keep a version under a name, however many steps follow. A job that evaluates pins its best version by itself.
+    /// Keep a version under a name, however many steps follow. It is deleted with its job.
     #[command(after_help = "Example:\n  starling checkpoint pin starling-byte@40 before-dapo")]
     Pin {
-        /// The model, with the number of a version or a pin. Default: its newest version.
+        /// The model or job, perhaps with a step, `best`, `peak` or a pin. Default: its newest version.
         #[arg(value_name = "MODEL[@VERSION]")]
         model: ModelVersion,
         /// The pin's name.
         name: String,
     },
-    /// Remove a pin. The version's weights are deleted, unless it is among the newest five or has another pin.
+    /// Remove a pin. The version's weights are deleted, unless its job keeps them for another reason.
     /// Only the model's owners may remove a pin that another node has set.
     #[command(after_help = "Example:\n  starling checkpoint unpin starling-byte before-dapo")]
     Unpin {
@@ -613,7 +623,7 @@ pub enum CheckpointCommand {
         /// The pin's name, or that of a version that was set aside, which only an owner may delete.
         name: String,
     },
-    /// List the committed and the pinned versions of the models that this node hosts.
+    /// List the versions that each job keeps.
     #[command(after_help = "Example:\n  starling checkpoint list")]
     List,
 }

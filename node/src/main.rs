@@ -9,6 +9,7 @@ use starling_api::units::{harmless, parse_time};
 use starling_bench::{benchmarks, pretrain};
 use starling_bootstrap::ticket::Ticket;
 use starling_daemon::config::args::RunArgs;
+use starling_daemon::config::retention::Retention;
 use starling_daemon::config::settings::RunSettings;
 use starling_daemon::lifecycle::run;
 use starling_daemon::serving::template_worker;
@@ -177,9 +178,11 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Store(StoreCommand::Stat) => store::stat(&data()?, json).await?,
         Command::Store(StoreCommand::Fsck) => return tokio::task::block_in_place(|| store::fsck(&data()?, json)),
         Command::Store(StoreCommand::Upgrade) => tokio::task::block_in_place(|| store::upgrade(&data()?, json))?,
-        Command::Store(StoreCommand::Gc { rollouts_kept, orphans }) => {
-            let kept = parse_time(&rollouts_kept).context("--rollouts-kept").map_err(BadInput::wrap)?;
-            tokio::task::block_in_place(|| store::gc(&data()?, kept, orphans, json))?;
+        Command::Store(StoreCommand::Gc { history_quota, rollouts_kept, orphans }) => {
+            let data = data()?;
+            let retention = Retention::choose(history_quota.as_deref(), rollouts_kept.as_deref(), data.path());
+            let retention = retention.map_err(BadInput::wrap)?;
+            tokio::task::block_in_place(|| store::gc(&data, retention, orphans, json))?;
         }
         Command::Status => status::status(&client()?, json).await?,
         Command::Doctor(args) => return doctor::doctor(&data()?, &args, json).await,
@@ -187,9 +190,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Top => top::top(&client()?).await?,
         Command::Completions(args) => shell::completions(&args)?,
         Command::Man(args) => shell::man(&args)?,
-        Command::Job(JobCommand::Submit { file, check_prompts, show_check }) => {
-            Box::pin(job::submit(&client()?, &file, check_prompts, show_check, json)).await?
-        }
+        Command::Job(JobCommand::Submit(args)) => Box::pin(job::submit(&client()?, args, json)).await?,
         Command::Job(JobCommand::Rows { source, heldout }) => job::rows(&source, heldout).await?,
         Command::Job(JobCommand::Preview(args)) => Box::pin(job::preview(&client()?, &args, json)).await?,
         Command::Job(JobCommand::Evaluate(asked)) => Box::pin(job::evaluate(&client()?, asked, json)).await?,
@@ -199,6 +200,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Job(JobCommand::List { dropped }) => job::list(&client()?, dropped, json).await?,
         Command::Job(JobCommand::Resume(args)) => job::resume(&client()?, args, json).await?,
         Command::Job(JobCommand::Stop { job: id }) => job::stop(&client()?, &id, json).await?,
+        Command::Job(JobCommand::Delete { job: id }) => job::delete(&client()?, &id, json).await?,
         Command::Agent(command) => on_agents(&client()?, command, json).await?,
         Command::Model(command) => on_models(&client()?, command, json).await?,
         Command::Group(GroupCommand::Reopen { model }) => group::reopen(&client()?, &model, json).await?,
@@ -245,6 +247,9 @@ async fn on_models(client: &AdminClient, command: ModelCommand, json: bool) -> a
         ModelCommand::Move { model, servers } => model::change(client, &model, ModelChange::Move(servers), json).await,
         ModelCommand::Copy { model: ModelVersion { model, version }, name } => {
             model::change(client, &model, ModelChange::Copy { version, name }, json).await
+        }
+        ModelCommand::Use { job: ModelVersion { model, version } } => {
+            model::change(client, &model, ModelChange::Use { version }, json).await
         }
         ModelCommand::Drop { model } => model::change(client, &model, ModelChange::Drop, json).await,
     }

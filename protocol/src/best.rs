@@ -1,6 +1,9 @@
-//! The best of a job's evaluations, and early stopping.
+//! The best of a run's evaluations, and early stopping.
 
 use crate::control::{EvalScore, EvaluationCompleted, JobState};
+use crate::job::JobSpec;
+use crate::run::Run;
+use crate::script::ScriptSettings;
 use std::cmp::Reverse;
 
 impl EvalScore {
@@ -26,28 +29,87 @@ impl EvalScore {
     }
 }
 
-impl JobState {
-    /// The evaluation with the highest mean over the task sets, and the earliest of equal ones. A set counts by its
-    /// held-out reward; in a job that trains on no reward, by its negated loss or KL divergence from the teacher.
+impl JobSpec {
+    /// Whether the scores of this job and of `other` measure the same.
     #[must_use]
-    pub fn best_evaluation(&self) -> Option<&EvaluationCompleted> {
-        self.evaluations.get(self.best_index()?)
+    pub fn is_scored_like(&self, other: &Self) -> bool {
+        let sets = |spec: &'_ Self| {
+            let held_out = spec.tasks.iter().filter(|set| set.heldout.is_some());
+            held_out.map(|set| (set.name.clone(), set.heldout.clone(), set.own.sampling)).collect::<Vec<_>>()
+        };
+        let script = |spec: &Self| {
+            let script = spec.script.as_deref().cloned().unwrap_or_default();
+            ScriptSettings { concurrency: None, max_error_rate: None, ..script }
+        };
+        let measures = |it: &Self| (it.sampling, it.evaluate.samples, it.evaluate.greedy, it.supervised);
+        let teacher = |it: &Self| it.teacher.as_ref().filter(|teacher| teacher.alone).map(|it| it.model.clone());
+        (sets(self), script(self), measures(self), teacher(self))
+            == (sets(other), script(other), measures(other), teacher(other))
+            && (&self.episode, &self.judging, &self.roles) == (&other.episode, &other.judging, &other.roles)
+    }
+}
+
+impl Run<'_> {
+    /// The run's jobs, divided wherever the scores begin to measure something else.
+    fn comparisons(&self) -> Vec<Vec<&JobState>> {
+        let jobs: Vec<_> = self.jobs().collect();
+        jobs.chunk_by(|a, b| a.spec.is_scored_like(&b.spec)).map(<[_]>::to_vec).collect()
     }
 
-    /// Whether `evaluate.patience` evaluations in a row were no better than the best one.
+    /// How many of its newest evaluations measure the same.
+    pub(crate) fn comparable_evaluations(&self) -> u64 {
+        let counts =
+            self.comparisons().into_iter().map(|jobs| jobs.iter().map(|job| job.evaluations.len() as u64).sum());
+        counts.rev().find(|count| *count > 0).unwrap_or_default()
+    }
+
+    /// The best evaluation of each comparison that has any, with its step.
+    fn best_evaluations(&self) -> Vec<(u64, &EvaluationCompleted)> {
+        let best = self.comparisons().into_iter().filter_map(|jobs| {
+            let all = jobs.iter().flat_map(|job| job.evaluations.iter().map(|it| (job.step_of(it.phase), it)));
+            all.reduce(|best, next| if jobs[0].is_better(next.1, best.1) { next } else { best })
+        });
+        best.collect()
+    }
+
+    /// The steps with the best score, one for each way in which the run was scored.
+    #[must_use]
+    pub fn best_steps(&self) -> Vec<u64> {
+        self.best_evaluations().into_iter().map(|(step, _)| step).collect()
+    }
+
+    /// The step whose evaluation has the highest mean over the task sets, and the earliest of equal ones. A set counts by
+    /// its held-out reward; in a job that trains on no reward, by its negated loss or KL divergence from the teacher. Only
+    /// the newest evaluation and those that are scored like it count.
+    #[must_use]
+    pub fn best_step(&self) -> Option<u64> {
+        self.best_steps().pop()
+    }
+
+    /// Whether the version with which `job` begins is to be evaluated.
+    pub(crate) fn wants_evaluation_before(&self, job: &JobState) -> bool {
+        let comparison = self.comparisons().into_iter().find(|jobs| jobs.iter().any(|other| other.job == job.job));
+        let scored = comparison.iter().flatten().flat_map(|it| it.evaluations.iter().map(|e| it.step_of(e.phase)));
+        let (scored, step): (Vec<u64>, _) = (scored.collect(), job.spec.steps_before());
+        let is_due = step > self.first_step() && step.is_multiple_of(job.spec.evaluate.every);
+        job.spec.evaluate.at_start && scored.is_empty() || is_due && !scored.contains(&step)
+    }
+}
+
+impl JobState {
+    /// Whether `evaluate.patience` evaluations in a row were no better than this job's best one. Those of the jobs that it
+    /// resumes do not count, or a run that has stopped early would stop again at once.
     #[must_use]
     pub fn stops_early(&self) -> bool {
-        let patience = self.spec.evaluate.patience as usize;
-        patience > 0 && self.best_index().is_some_and(|best| self.evaluations.len() - best > patience)
+        let (patience, all) = (self.spec.evaluate.patience as usize, &self.evaluations);
+        let best =
+            || (0..all.len()).reduce(|best, next| if self.is_better(&all[next], &all[best]) { next } else { best });
+        patience > 0 && best().is_some_and(|best| all.len() - best > patience)
     }
 
-    /// Each evaluation is compared with the best one before it, because only that one's weights are still pinned.
-    fn best_index(&self) -> Option<usize> {
-        (0..self.evaluations.len()).reduce(|best, next| {
-            let former = &self.evaluations[best];
-            let newer = &self.evaluations[next];
-            if self.merit(newer, former) > self.merit(former, newer) { next } else { best }
-        })
+    /// Each evaluation is compared with the best one before it, because only that one's weights are still kept.
+    fn is_better(&self, newer: &EvaluationCompleted, former: &EvaluationCompleted) -> bool {
+        self.merit(newer, former) > self.merit(former, newer)
     }
 
     /// What `evaluation` is worth in a comparison with `rival`: its number of scored sets, the sum of their scores, and

@@ -4,6 +4,8 @@ use crate::control::{JobState, ModelState, StepMetrics};
 use crate::ids::PolicyVersion;
 use crate::manifest::Manifest;
 use crate::pin::PinnedVersion;
+use crate::run::Weights;
+use crate::statistics::mean;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -12,8 +14,8 @@ pub const PEAK: &str = "peak";
 /// A version is judged by the rewards of so many steps after it. That is more than the highest staleness, so a collapsed
 /// version cannot be judged by its predecessors' episodes alone.
 const WINDOW: u64 = 10;
-/// The most versions that a model keeps for `keep_every`. The oldest one makes room.
-const PERIODIC_MAX: usize = 8;
+/// The most versions that a run keeps for `keep_every`. The oldest one makes room.
+pub const PERIODIC_MAX: usize = 8;
 
 /// Why a version is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
@@ -25,8 +27,12 @@ pub enum CheckpointKind {
     Recent,
     /// The ten steps after it had the run's highest training reward.
     Peak,
-    /// It is version 0, and still the base of the adapters or the reference policy.
+    /// The run began with it.
     Base,
+    /// It has the run's best held-out score.
+    Best,
+    /// It is the run's newest.
+    Last,
 }
 
 /// A version that is kept.
@@ -39,10 +45,20 @@ pub struct Checkpoint {
     /// The newest optimizer state at that time, with its own version.
     pub optimizer_state: Option<(PolicyVersion, Manifest)>,
     /// The mean rewards of the steps after it.
-    rewards: Vec<f64>,
+    pub(crate) rewards: Vec<f64>,
 }
 
 impl Checkpoint {
+    pub(crate) fn new(kind: CheckpointKind, version: PolicyVersion, Weights { weights, adapters }: Weights) -> Self {
+        let weights = PinnedVersion { version, weights, adapters, pinned_by: None };
+        Self { kind, weights, optimizer_state: None, rewards: Vec::new() }
+    }
+
+    /// Whether it takes the place of `peak`. After fewer steps than a window, it takes none.
+    pub(crate) fn beats(&self, peak: &Self) -> bool {
+        self.rewards.len() as u64 >= WINDOW && mean(&self.rewards) > mean(&peak.rewards)
+    }
+
     /// The manifests whose chunks must not get lost.
     pub fn manifests(&self) -> impl Iterator<Item = &Manifest> {
         self.weights.manifests().chain(self.optimizer_state.iter().map(|(_, state)| state))
@@ -62,21 +78,6 @@ impl ModelState {
         let is_judging = self.checkpoints.iter().any(|kept| kept.kind == CheckpointKind::Recent);
         let begins_window = job.steps < job.spec.steps && job.steps.is_multiple_of(WINDOW);
         (seeks_peak && begins_window && !is_judging).then_some(CheckpointKind::Recent)
-    }
-
-    /// The versions that are kept without a pin, besides the newest ones.
-    #[must_use]
-    pub fn kept_versions(&self) -> Vec<(CheckpointKind, PinnedVersion)> {
-        let first_job = self.jobs.iter().find(|job| job.steps > 0).filter(|_| self.fork.is_none());
-        let base = self.reference.as_ref().filter(|reference| first_job.is_some_and(|job| job.job == reference.job));
-        let base = base.map(|it| PinnedVersion {
-            version: PolicyVersion(0),
-            weights: it.weights.clone(),
-            adapters: None,
-            pinned_by: None,
-        });
-        let others = self.checkpoints.iter().map(|kept| (kept.kind, kept.weights.clone()));
-        base.map(|base| (CheckpointKind::Base, base)).into_iter().chain(others).collect()
     }
 
     /// Keeps the current version if that is due, and returns whether it was.
@@ -103,17 +104,17 @@ impl ModelState {
         }
     }
 
-    /// Makes the judged version the peak, or lets it go. After fewer steps than a window, it beats no peak of its run.
+    /// Makes the judged version the peak, or lets it go.
     pub(crate) fn settle_peak(&mut self) {
         let Some(recent) = self.take_checkpoint(CheckpointKind::Recent).filter(|it| !it.rewards.is_empty()) else {
             return;
         };
         let run_steps = self.last_trained_job().map_or(0, JobState::run_steps);
         let run_start = self.version.steps().saturating_sub(run_steps);
-        let mean = |kept: &Checkpoint| crate::statistics::mean(&kept.rewards);
-        let is_beaten = |peak: &Checkpoint| recent.rewards.len() as u64 >= WINDOW && mean(&recent) > mean(peak);
         let former = self.take_checkpoint(CheckpointKind::Peak);
-        let former = former.filter(|peak| peak.weights.version.steps() >= run_start && !is_beaten(peak));
+        // Since release 0.7.0, the peaks of earlier runs are among their results.
+        let is_own = |peak: &Checkpoint| peak.weights.version.steps() >= run_start || !self.results.is_empty();
+        let former = former.filter(|peak| is_own(peak) && !recent.beats(peak));
         self.checkpoints.push(former.unwrap_or(Checkpoint { kind: CheckpointKind::Peak, ..recent }));
     }
 

@@ -9,7 +9,7 @@ pub use entry::ControlEntry;
 
 use crate::checkpoint::Checkpoint;
 pub use crate::consumed::{CONSUMED_STEPS_KEPT, Consumed, ConsumedWindow};
-use crate::deployment::{Deployments, Offer, OrderError, SignedOrder};
+use crate::deployment::{Deployments, OrderError};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::TaskSetSpec;
 pub use crate::job_state::{JobEnd, JobState};
@@ -20,6 +20,7 @@ use crate::pin::{PinError, PinnedVersion, Pins};
 use crate::planted::{self, Bug};
 use crate::resume::ResumePoint;
 use crate::roster::{Roster, RosterError, Strangers};
+use crate::run::{CarriedRun, RunResults, StartError};
 use crate::set_aside::{SET_ASIDE_MAX, SetAside};
 pub use crate::step::{EvalScore, EvaluationCompleted, StepCommitted, StepMetrics};
 use serde::{Deserialize, Serialize};
@@ -105,6 +106,12 @@ pub enum Refusal {
     /// No more versions can be set aside.
     #[error("a model keeps at most {SET_ASIDE_MAX} versions set aside: delete some with `starling checkpoint unpin`")]
     TooMuchSetAside,
+    /// A job cannot start.
+    #[error(transparent)]
+    Start(#[from] StartError),
+    /// A run that runs or waits cannot be deleted.
+    #[error("job {0} is not over; stop it first")]
+    NotOver(JobId),
 }
 
 /// The weights that a job's policy is compared with, or that its adapters lie on.
@@ -174,6 +181,12 @@ pub struct ModelState {
     pub checkpoints: Vec<Checkpoint>,
     /// The training that made version 0, if the model is a copy.
     pub fork: Option<Box<ResumePoint>>,
+    /// The weights from which the model was imported, once a job has started: see [`ModelState::source`].
+    pub source: Option<Manifest>,
+    /// What each run keeps, by its id.
+    pub results: BTreeMap<JobId, RunResults>,
+    /// The runs that had ended in branches that did not go on.
+    pub carried: Vec<CarriedRun>,
 }
 
 impl ModelState {
@@ -209,15 +222,6 @@ impl ModelState {
         self.deployers().contains(&node) && (self.roster.is_empty() || self.roster.has(node))
     }
 
-    /// The deployed agents that clients are told to run. An agent of a deployer whom the running job does not trust, or
-    /// who was shut out, is left out, though it was trusted before.
-    #[must_use]
-    pub fn agent_offer(&self) -> Option<Offer> {
-        let is_trusted = |order: &SignedOrder| self.may_deploy(order.by());
-        let offer = self.agents.offer().filter(|o| is_trusted(&o.main))?;
-        Some(Offer { canary: offer.canary.filter(|(order, _)| is_trusted(order)), ..offer })
-    }
-
     /// The adapters that make the current weights with their base, if nobody need store the merged weights. In the
     /// layout of former releases that ends when another job is to begin, whose steps lead on from these very bytes.
     #[must_use]
@@ -228,7 +232,8 @@ impl ModelState {
         let reference = self.reference.as_ref()?;
         let delta = self.weights_delta.as_ref().filter(|d| d.base == reference.weights)?;
         let job = self.jobs.iter().find(|j| j.job == reference.job)?;
-        let goes_on = self.running_job().is_none_or(|running| running.job == job.job || running.spec.resumes.is_some());
+        let goes_on =
+            self.running_job().is_none_or(|running| running.job == job.job || running.spec.steps_before() > 0);
         (job.spec.trainer.lora.is_some() && goes_on).then_some(delta)
     }
 
@@ -247,8 +252,9 @@ impl ModelState {
     /// weights can be lost, as the weights themselves remain.
     pub fn needed_manifests(&self) -> impl Iterator<Item = &Manifest> {
         let weights = self.served_manifests();
-        let resumable =
-            self.last_trained_job().filter(|job| job.end.is_some() && job.spec.keeps_state() && !self.dropped);
+        // A run of release 0.6.0 has no results until the next job starts.
+        let resumable = self.last_trained_job().filter(|job| job.spec.keeps_state() && self.results.is_empty());
+        let resumable = resumable.filter(|job| job.end.is_some() && !self.dropped);
         let resumable = resumable.into_iter().flat_map(|job| &job.spec.tasks).flat_map(TaskSetSpec::manifests);
         let tasks = self.task_sets().chain(resumable);
         let optimizer = self.optimizer_state.iter().map(|(_, m)| m);
@@ -257,7 +263,8 @@ impl ModelState {
         let agents = self.agents.manifests();
         let pinned = self.pins.iter().flat_map(|(_, pin)| pin.manifests());
         let pinned = pinned.chain(self.set_aside.iter().flat_map(SetAside::manifests));
-        let pinned = pinned.chain(self.checkpoints.iter().flat_map(Checkpoint::manifests));
+        let pinned =
+            pinned.chain(self.checkpoints.iter().flat_map(Checkpoint::manifests)).chain(self.manifests_of_runs());
         let pinned = pinned.filter(|pinned| self.served_manifests().all(|served| served != *pinned));
         weights.chain(optimizer).chain(reference).chain(self.files.values()).chain(agents).chain(tasks).chain(pinned)
     }
@@ -279,11 +286,7 @@ impl ModelState {
     /// `optimizer` is the newest step up to `to` that names the optimizer's state, as steps of former releases do.
     /// The `consumed_window` goes back too, and the caller reads the rollouts of its older steps from the store (I3).
     pub fn go_back(&mut self, to: &StepCommitted, given_up: &[StepCommitted], optimizer: Option<&StepCommitted>) {
-        self.version = to.version;
-        self.version_term = to.term;
-        self.weights = Some(to.weights.clone());
-        self.weights_delta.clone_from(&to.weights_delta);
-        self.weights_holders.clone_from(&to.holders);
+        self.move_to(to);
         if self.optimizer_state.as_ref().is_none_or(|(kept, _)| *kept > to.version) {
             self.optimizer_state = optimizer.and_then(|o| Some((o.version, o.optimizer_state.clone()?)));
             self.optimizer_holders = optimizer.map(|o| o.holders.clone()).unwrap_or_default();
@@ -313,6 +316,7 @@ impl ModelState {
                 job.end = None;
             }
         }
+        self.undo_starts(to);
     }
 
     fn job_mut(&mut self, job: JobId) -> Result<&mut JobState, Refusal> {
@@ -349,33 +353,21 @@ impl ModelState {
                 if self.model.is_none() {
                     return Err(Refusal::NoModel);
                 }
-                if self.jobs.iter().any(|j| j.job == *job) {
+                if self.all_jobs().any(|j| j.job == *job) {
                     return Ok(Applied::Already);
                 }
-                let mut submitted = JobState {
-                    job: *job,
-                    sets: vec![SetProgress::default(); spec.tasks.len()],
-                    spec: (**spec).clone(),
-                    at: *at,
-                    steps: 0,
-                    evaluations: Vec::new(),
-                    end: None,
-                    difficulties: Vec::new(),
-                    lowest_rewards: Default::default(),
-                    failure: None,
-                    stopped_by: None,
-                    rate_factor: None,
-                };
+                let mut submitted = JobState::new(*job, (**spec).clone(), *at);
                 self.take_over(&mut submitted);
                 self.jobs.push(submitted);
             }
             ControlEntry::StepCommitted(step) => return self.apply_step(log_term, step),
             ControlEntry::EvaluationCompleted(e) => {
                 let job = self.job_mut(e.job)?;
-                if job.evaluation(e.phase).is_some() {
+                if job.evaluation(e.phase).is_some() || job.is_deleted {
                     return Ok(Applied::Already);
                 }
                 job.add_evaluation(e.clone());
+                self.keep_best(e.job);
             }
             ControlEntry::JobFailed { job, cause } => {
                 let failed = self.job_mut(*job)?;
@@ -416,8 +408,7 @@ impl ModelState {
                 if self.jobs.is_empty() {
                     return Err(OrderError::NoJob.into());
                 }
-                let trusted: Vec<_> = self.deployers().iter().copied().filter(|n| self.may_deploy(*n)).collect();
-                return Ok(done(self.agents.apply(signed, &trusted)?));
+                return Ok(done(self.apply_order(signed)?));
             }
             ControlEntry::AgentWithdrawn { bundle, withdrawal } => {
                 return Ok(done(self.agents.withdraw(*bundle, withdrawal.clone())));
@@ -435,12 +426,15 @@ impl ModelState {
                 (self.weights, self.weights_delta) = (None, None);
                 (self.optimizer_state, self.reference) = (None, None);
                 (self.agents, self.pins, self.set_aside, self.checkpoints, self.fork) = Default::default();
+                (self.source, self.results) = Default::default();
+                self.carried.iter_mut().for_each(|run| (run.results, run.steps) = Default::default());
                 self.dropped = true;
             }
             ControlEntry::OptimizerStateKept { version, state, holders } => {
                 let kept = self.optimizer_state.as_ref().map(|(version, _)| *version);
                 // A branch that went back behind the step, or one that was left, has no use for its state.
-                if !self.lineage.contains(*version) || *version > self.version || kept >= Some(*version) {
+                let is_outdated = kept >= Some(*version) || self.predates_training(*version);
+                if !self.lineage.contains(*version) || *version > self.version || is_outdated {
                     return Ok(Applied::Already);
                 }
                 self.optimizer_state = Some((*version, state.clone()));
@@ -471,6 +465,10 @@ impl ModelState {
             ControlEntry::BranchMerged(merge) => return self.apply_merge(log_term, merge),
             ControlEntry::SetAsideDeleted { name } => return Ok(done(self.delete_set_aside(name))),
             ControlEntry::CheckpointKept { version, kind } => return Ok(done(self.keep_checkpoint(*version, *kind))),
+            ControlEntry::JobStarted { job, restart, optimizer_holders } => {
+                return self.start_job(log_term, *job, restart.as_deref(), optimizer_holders);
+            }
+            ControlEntry::RunDeleted { job } => return self.delete_run(*job),
             ControlEntry::StopRecorded { job, by } => {
                 let job = self.job_mut(*job)?;
                 if job.end != Some(JobEnd::Stopped) || job.stopped_by.is_some() {
@@ -482,7 +480,8 @@ impl ModelState {
         Ok(Applied::Yes)
     }
 
-    fn apply_step(&mut self, log_term: Term, step: &StepCommitted) -> Result<Applied, Refusal> {
+    /// Checks that `step` may make the next version.
+    pub(crate) fn check_next_version(&self, log_term: Term, step: &StepCommitted) -> Result<(), Refusal> {
         // I2: the chain of versions starts at `ModelCreated`. Only a faulty proposer puts a step before it.
         if self.weights.is_none() {
             return Err(Refusal::NoModel);
@@ -516,6 +515,19 @@ impl ModelState {
         if step.holders.is_empty() {
             return Err(Refusal::TooFewHolders { version: step.version, expected: 1, got: 0 });
         }
+        Ok(())
+    }
+
+    pub(crate) fn move_to(&mut self, step: &StepCommitted) {
+        self.version = step.version;
+        self.version_term = step.term;
+        self.weights = Some(step.weights.clone());
+        self.weights_holders.clone_from(&step.holders);
+        self.weights_delta.clone_from(&step.weights_delta);
+    }
+
+    fn apply_step(&mut self, log_term: Term, step: &StepCommitted) -> Result<Applied, Refusal> {
+        self.check_next_version(log_term, step)?;
         // I5: a job may be stopped while its last batch trains, and the next job has another staleness bound.
         let running = self.running_job().map(|j| j.job);
         if running != Some(step.job) {
@@ -527,7 +539,7 @@ impl ModelState {
         };
         let job = self.job_mut(step.job)?;
         let (starts, needs_first) = (job.steps == 0, job.spec.trainer.needs_first_weights());
-        let resumes = job.spec.resumes.is_some();
+        let (resumes, keeps_results) = (job.spec.steps_before() > 0, job.started.is_some());
         job.steps += 1;
         job.sets.clone_from(&step.sets);
         job.note_outcomes(&step.outcomes);
@@ -535,18 +547,14 @@ impl ModelState {
         for (set, reward) in &step.metrics.lowest_rewards {
             job.note_reward(set, *reward);
         }
-        if starts {
+        if starts && !keeps_results {
             self.jobs.iter_mut().filter(|job| job.end.is_some()).for_each(|job| job.difficulties.clear());
         }
         if starts && !(resumes && self.reference.is_some()) {
             let first = former.filter(|_| needs_first);
             self.reference = first.map(|weights| Reference { job: step.job, weights, holders: former_holders });
         }
-        self.version = step.version;
-        self.version_term = step.term;
-        self.weights = Some(step.weights.clone());
-        self.weights_holders.clone_from(&step.holders);
-        self.weights_delta.clone_from(&step.weights_delta);
+        self.move_to(step);
         if let Some(m) = &step.optimizer_state {
             self.optimizer_state = Some((step.version, m.clone()));
             self.optimizer_holders.clone_from(&step.holders);

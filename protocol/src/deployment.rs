@@ -5,6 +5,7 @@
 //! rollouts, failures ─▶ Trials, in the leader's memory ─▶ withdrawn or promoted, by an entry of the log
 //! ```
 
+mod offers;
 mod report;
 mod trials;
 
@@ -13,7 +14,7 @@ pub use trials::{Failure, Tally, Trials, Verdict};
 
 use crate::assignment::{Assignment, Purpose};
 use crate::codec::{self, DecodeError, Text, Verbatim, encode};
-use crate::ids::{Hash, ModelName, NAME_LEN_BYTES_MAX, NodeId};
+use crate::ids::{Hash, JobId, ModelName, NAME_LEN_BYTES_MAX, NodeId};
 use crate::manifest::{Manifest, ManifestError};
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
@@ -229,6 +230,9 @@ pub struct Deployed {
     pub withdrawn: Option<Withdrawal>,
     /// Consumed episodes since it was first deployed.
     pub trained: Trained,
+    /// The script's job for which it was last deployed, if any.
+    #[serde(default)]
+    pub script_job: Option<JobId>,
 }
 
 /// A bundle that runs a share of the groups first.
@@ -341,7 +345,7 @@ impl Deployments {
     fn deploy(&mut self, signed: &SignedOrder, id: BundleId, percent: u8) {
         let trained = self.get(id).map(|d| d.trained).unwrap_or_default();
         self.kept.retain(|d| d.id != id);
-        self.kept.push(Deployed { id, order: signed.clone(), withdrawn: None, trained });
+        self.kept.push(Deployed { id, order: signed.clone(), withdrawn: None, trained, script_job: None });
         // The first bundle has no other to share the groups with.
         if percent < 100 && self.current.is_some_and(|current| current != id) {
             self.canary = Some(Canary { bundle: id, percent });

@@ -242,6 +242,27 @@ impl ModelName {
     pub fn as_str(&self) -> &str {
         &self.0
     }
+    /// The model that this one counts as: `NAME` for its copies `NAME/evaluation` and `NAME/copy-N`, and otherwise itself.
+    #[must_use]
+    pub fn original(&self) -> Self {
+        let is_number = |text: &str| !text.is_empty() && text.bytes().all(|b| b.is_ascii_digit());
+        let is_copy = |suffix: &str| suffix == "evaluation" || suffix.strip_prefix("copy-").is_some_and(is_number);
+        let mut name = self.as_str();
+        while let Some((stem, _)) = name.rsplit_once('/').filter(|(stem, suffix)| !stem.is_empty() && is_copy(suffix)) {
+            name = stem;
+        }
+        Self(name.to_owned())
+    }
+    /// Whether it is the copy `NAME/evaluation`, on which versions are scored.
+    #[must_use]
+    pub fn is_evaluation_copy(&self) -> bool {
+        self.0.ends_with("/evaluation")
+    }
+    /// Whether a list such as that of `--serve-models` has this model or its [original](Self::original).
+    #[must_use]
+    pub fn is_among(&self, models: &[Self]) -> bool {
+        models.contains(self) || models.contains(&self.original())
+    }
 }
 
 impl fmt::Display for ModelName {
@@ -287,6 +308,17 @@ impl fmt::Debug for EpisodeKey {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_the_nodes_own_copies_count_as_their_original() {
+        let original = |name: &str| ModelName::new(name).unwrap().original().to_string();
+        for copy in ["org/m", "org/m/evaluation", "org/m/copy-12", "org/m/copy-2/evaluation"] {
+            assert_eq!(original(copy), "org/m");
+        }
+        for other in ["evaluation", "/evaluation", "m/copy-", "m/copy-2b", "m/evaluations", "m/base", "m-copy-2"] {
+            assert_eq!(original(other), other);
+        }
+    }
 
     #[test]
     fn ids_round_trip_as_text_and_as_bytes() {

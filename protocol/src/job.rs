@@ -13,7 +13,8 @@ use crate::mix::{TaskWeight, silent_step};
 use crate::resume::Resumed;
 use crate::role::{self, Roles};
 use crate::roster::Strangers;
-use crate::script::ScriptSettings;
+use crate::run::{RunStep, Start};
+use crate::script::{Clients, ScriptSettings};
 use crate::teacher::TeacherSpec;
 use crate::timeline::HistoryRule;
 use crate::volunteers::TEMPERATURE_MIN;
@@ -321,7 +322,7 @@ pub struct JobSpec {
     /// The limits of an episode, and what happens at them.
     #[serde(default)]
     pub episode: EpisodeSpec,
-    /// How the Python script that submitted the job runs its episodes. Leaders do not read it.
+    /// How the Python script that submitted the job runs its episodes.
     #[serde(default)]
     pub script: Option<Box<ScriptSettings>>,
     /// The job whose adapters, optimizer state and reference policy this one takes over. The submitting node sets it.
@@ -333,6 +334,16 @@ pub struct JobSpec {
     /// The submitting node; null in jobs from before release 0.6.0.
     #[serde(default)]
     pub submitted_by: Option<NodeId>,
+    /// Where it starts; `None` for what its model serves by then. The submitting node sets it.
+    #[serde(default)]
+    #[schemars(skip)]
+    pub start: Option<Box<Start>>,
+    /// The version of another run from which it starts, or which it evaluates. The node sets it.
+    #[serde(default)]
+    pub origin: Option<RunStep>,
+    /// Which clients run the episodes of a script's job. It is null in jobs from before release 0.7.0, which take any.
+    #[serde(default)]
+    pub clients: Option<Clients>,
 }
 
 /// Most deployers of a job.
@@ -421,7 +432,10 @@ impl JobSpec {
             self.name.len(),
         )?;
         let (evaluate, most) = (&self.evaluate, 1_000_000);
-        need((1..=most).contains(&self.steps) || evaluate.at_start, "steps", "1 to 1000000", self.steps)?;
+        let has_work = self.steps > 0 || evaluate.at_start || self.start.is_some();
+        need(has_work, "steps", "1 to 1000000", self.steps)?;
+        let mut weights = self.start.iter().flat_map(|start| start.manifests());
+        need(weights.all(|it| it.check().is_ok()), "start", "the manifests of weights", "others")?;
         need(self.steps <= most, "steps", "at most 1000000", self.steps)?;
         need(
             self.steps > 0 || !evaluate.at_end,
@@ -548,9 +562,9 @@ impl JobSpec {
             "one",
         )?;
         need(
-            !evaluates || self.tasks.iter().all(|t| t.heldout.is_some()),
+            !evaluates || self.tasks.iter().any(|t| t.heldout.is_some()),
             "tasks[].heldout",
-            "a held-out file in every set, since the job evaluates",
+            "a held-out file in a set, since the job evaluates",
             "none",
         )?;
         need(

@@ -5,6 +5,7 @@ use crate::difficulty::{Difficulties, GroupOutcome};
 use crate::ids::{JobId, NodeId};
 use crate::job::JobSpec;
 use crate::mix::SetProgress;
+use crate::run::JobStart;
 use crate::step::EvaluationCompleted;
 use crate::time::Timestamp;
 use schemars::JsonSchema;
@@ -63,9 +64,36 @@ pub struct JobState {
     /// The factor of its learning rate, if steps have [steered](crate::steering) it.
     #[serde(default)]
     pub rate_factor: Option<f64>,
+    /// `None` while it waits, and in jobs of release 0.6.0.
+    #[serde(default)]
+    pub started: Option<JobStart>,
+    /// Whether its run was deleted, which leaves it without tasks and scores.
+    #[serde(default)]
+    pub is_deleted: bool,
 }
 
 impl JobState {
+    /// A job that has just been submitted.
+    #[must_use]
+    pub fn new(job: JobId, spec: JobSpec, at: Timestamp) -> Self {
+        Self {
+            job,
+            sets: vec![SetProgress::default(); spec.tasks.len()],
+            spec,
+            at,
+            steps: 0,
+            evaluations: Vec::new(),
+            end: None,
+            difficulties: Vec::new(),
+            lowest_rewards: BTreeMap::new(),
+            failure: None,
+            stopped_by: None,
+            rate_factor: None,
+            started: None,
+            is_deleted: false,
+        }
+    }
+
     /// The reward of an episode of this task set that reached a limit and got no reward from its agent.
     #[must_use]
     pub fn limit_reward(&self, set: &str) -> f32 {

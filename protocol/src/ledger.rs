@@ -45,7 +45,6 @@ pub use state::agreement::CLIENT_ACTIVE_METRIC;
 pub use state::evaluation::EvaluationProgress;
 pub use state::failures::{FailedEpisode, FailingShare, Failures};
 pub use state::groups::AcceptedRollout;
-pub use state::order::continuing;
 pub use state::pipeline::Bottleneck;
 pub use state::tasks::{LoadedTasks, TaskPlace};
 

@@ -58,6 +58,7 @@ pub mod reward;
 pub mod role;
 pub mod rollout;
 pub mod roster;
+pub mod run;
 pub mod sampling;
 pub mod script;
 pub mod secrets;

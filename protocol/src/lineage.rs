@@ -150,7 +150,11 @@ impl Lineage {
     /// The version `steps` steps before `version`, or version 0.
     #[must_use]
     pub fn back(&self, version: PolicyVersion, steps: u64) -> PolicyVersion {
-        let count = version.steps().saturating_sub(steps);
+        self.at(version.steps().saturating_sub(steps))
+    }
+    /// The version of this history that has `count` versions before it.
+    #[must_use]
+    pub fn at(&self, count: u64) -> PolicyVersion {
         let fork = self.forks.iter().find(|f| count <= f.steps());
         fork.map_or_else(|| self.branch.version(count), |f| PolicyVersion(f.0 - (f.steps() - count)))
     }

@@ -3,6 +3,7 @@
 //! Both sides compute the same answers from two [`BranchSummary`]s. See "When branches meet" in
 //! `docs/internals/consensus.md`.
 
+use crate::codec::encode;
 use crate::control::{Applied, ControlEntry, JobEnd, JobState, ModelState, Refusal};
 use crate::ids::{JobId, NodeId, PolicyVersion, Term};
 use crate::job::JobSpec;
@@ -10,10 +11,14 @@ use crate::lineage::{Branch, Lineage};
 use crate::pin::{self, PinnedVersion};
 use crate::planted::{self, Bug};
 use crate::roster::Roster;
+use crate::run::{CarriedRun, Run};
 use crate::set_aside::{SET_ASIDE_MAX, SetAside};
 use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+
+/// A summary, and the entry that takes over from it, must fit into a message. This is room for some hundred runs.
+const RUNS_LEN_BYTES_MAX: usize = 1 << 20;
 
 /// A branch as one of its members has it.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -36,6 +41,10 @@ pub struct BranchSummary {
     pub roster: Roster,
     /// The jobs in the order of submission.
     pub jobs: Vec<(JobId, JobProgress)>,
+    /// The newest runs that are over, as many as [`RUNS_LEN_BYTES_MAX`] allows.
+    pub ended_runs: Vec<CarriedRun>,
+    /// The numbers of the versions that are the starts of jobs, and no steps.
+    pub restarts: Vec<u64>,
     /// Whether the model was dropped.
     pub dropped: bool,
     /// The leader that the member hears.
@@ -49,19 +58,56 @@ pub struct BranchSummary {
 /// What another branch has to know about a job.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum JobProgress {
-    /// It runs or waits, with its settings and the time of its submission.
-    Unfinished(Box<JobSpec>, Timestamp),
+    /// It runs or waits.
+    Unfinished(Box<UnfinishedJob>),
     /// A user has stopped it.
     Stopped,
     /// It has finished or failed, which says nothing about the other branch.
     Ended,
+    /// A user has deleted its run.
+    Deleted,
+}
+
+/// A job as another branch would submit it.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+pub struct UnfinishedJob {
+    /// Its settings.
+    pub spec: JobSpec,
+    /// The time of its submission.
+    pub at: Timestamp,
+    /// If it resumes a run, the settings by which a branch that lacks the run repeats all of it.
+    pub whole_run: Option<JobSpec>,
+    /// The earlier jobs of its run, of which the other branch may know only the first few.
+    pub earlier: Vec<JobId>,
+}
+
+impl UnfinishedJob {
+    /// Its settings in a branch whose newest job of the run is `earlier`.
+    fn spec_after(&self, earlier: Option<JobId>) -> JobSpec {
+        let Some(earlier) = earlier else { return self.whole_run.as_ref().unwrap_or(&self.spec).clone() };
+        let mut spec = self.spec.clone();
+        spec.resumes.iter_mut().for_each(|resumed| resumed.job = earlier);
+        spec
+    }
 }
 
 impl JobProgress {
-    fn of(job: &JobState) -> Self {
+    fn of(job: &JobState, run: Option<&Run<'_>>) -> Self {
+        // A resume begins with a stop, which must not take effect alone.
+        let has_finished = run.is_some_and(|run| run.current_job().end == Some(JobEnd::Finished));
         match job.end {
-            None => Self::Unfinished(Box::new(job.spec.clone()), job.at),
-            Some(JobEnd::Stopped) if job.failure.is_none() => Self::Stopped,
+            _ if job.is_deleted => Self::Deleted,
+            None => {
+                let whole_run = run.filter(|run| run.id() != job.job).map(|run| {
+                    let JobSpec { start, resumes, origin, warm_start, .. } = run.first_job().spec.clone();
+                    let steps = job.spec.planned_steps().saturating_sub(run.first_step());
+                    JobSpec { start, resumes, origin, warm_start, steps, ..job.spec.clone() }
+                });
+                let earlier =
+                    run.into_iter().flat_map(Run::jobs).map(|it| it.job).take_while(|it| *it != job.job).collect();
+                Self::Unfinished(Box::new(UnfinishedJob { spec: job.spec.clone(), at: job.at, whole_run, earlier }))
+            }
+            Some(JobEnd::Stopped) if job.failure.is_none() && !has_finished => Self::Stopped,
             Some(_) => Self::Ended,
         }
     }
@@ -80,13 +126,22 @@ pub struct BranchMerge {
     pub stopped: Vec<JobId>,
     /// Whether the model was dropped on the loser's side.
     pub dropped: bool,
+    /// Runs that are over, and that only the loser has.
+    pub runs: Vec<CarriedRun>,
+    /// Jobs whose runs a user deleted on the loser's side.
+    pub deleted: Vec<JobId>,
 }
 
 impl BranchSummary {
     /// The summary of `state` by a member that stores all its weights.
     #[must_use]
     pub fn of(state: &ModelState) -> Self {
-        let jobs = state.jobs.iter().map(|job| (job.job, JobProgress::of(job)));
+        let runs = state.runs();
+        let run_of: BTreeMap<_, _> = runs.iter().flat_map(|run| run.jobs().map(move |job| (job.job, run))).collect();
+        let jobs = state.all_jobs().map(|job| (job.job, JobProgress::of(job, run_of.get(&job.job).copied())));
+        let mut room = RUNS_LEN_BYTES_MAX;
+        let mut ended_runs = state.ended_runs();
+        ended_runs.retain(|run| room.checked_sub(encode(run).len()).map(|left| room = left).is_some());
         Self {
             lineage: state.lineage.clone(),
             logged: state.current_version(),
@@ -96,6 +151,14 @@ impl BranchSummary {
             set_aside_deleted: state.set_aside_deleted.clone(),
             roster: state.roster.clone(),
             jobs: jobs.collect(),
+            ended_runs,
+            restarts: state
+                .jobs
+                .iter()
+                .filter_map(|job| job.started)
+                .filter(|it| it.restarted)
+                .map(|it| it.version)
+                .collect(),
             dropped: state.dropped,
             ..Self::default()
         }
@@ -138,6 +201,12 @@ impl BranchSummary {
         shared.map(|end| end.steps()).max().unwrap_or_default()
     }
 
+    /// The steps that lead from one version's number to another's.
+    fn steps_between(&self, from: u64, to: u64) -> u64 {
+        let restarts = self.restarts.iter().filter(|at| from < **at && **at <= to).count();
+        to.saturating_sub(from).saturating_sub(restarts as u64)
+    }
+
     /// What this branch must log before `loser` may leave its own; `None` if nothing.
     #[must_use]
     pub fn merge_of(&self, loser: &Self) -> Option<BranchMerge> {
@@ -154,13 +223,33 @@ impl BranchSummary {
         for (job, progress) in &loser.jobs {
             match (progress, own_jobs.get(job)) {
                 (JobProgress::Stopped, Some(JobProgress::Unfinished(..))) => merge.stopped.push(*job),
-                (JobProgress::Unfinished(spec, at), None) if spec.validate().is_ok() => {
-                    merge.submitted.push((*job, (**spec).clone(), *at));
+                (JobProgress::Unfinished(unfinished), None) => {
+                    let is_known =
+                        |it: &&JobId| own_jobs.contains_key(it) || merge.submitted.iter().any(|new| new.0 == **it);
+                    let earlier = unfinished.earlier.iter().rfind(is_known);
+                    // A deletion wins over a resume.
+                    if earlier.is_none_or(|earlier| own_jobs.get(earlier) != Some(&&JobProgress::Deleted)) {
+                        let spec = unfinished.spec_after(earlier.copied());
+                        merge.submitted.extend(spec.validate().is_ok().then_some((*job, spec, unfinished.at)));
+                    }
                 }
+                (JobProgress::Deleted, Some(own)) if **own != JobProgress::Deleted => merge.deleted.push(*job),
                 _ => {}
             }
         }
+        let is_new = |run: &&CarriedRun| run.jobs.iter().all(|job| !own_jobs.contains_key(&job.job));
+        merge.runs = loser.ended_runs.iter().rev().filter(is_new).filter(|run| !run.jobs.is_empty()).cloned().collect();
         (merge != BranchMerge::default()).then_some(merge)
+    }
+
+    /// The ended jobs that only `loser` has, and that are not carried over: evaluations, jobs without a step, and those for
+    /// which its summary has no room.
+    #[must_use]
+    pub fn jobs_lost(&self, loser: &Self) -> Vec<JobId> {
+        let carried = loser.ended_runs.iter().flat_map(|run| &run.jobs).map(|job| job.job);
+        let kept: BTreeSet<JobId> = self.jobs.iter().map(|(job, _)| *job).chain(carried).collect();
+        let ended = loser.jobs.iter().filter(|(_, it)| matches!(it, JobProgress::Ended | JobProgress::Stopped));
+        ended.map(|(job, _)| *job).filter(|job| !kept.contains(job)).collect()
     }
 
     fn versions_to_set_aside(&self, loser: &Self) -> Vec<SetAside> {
@@ -170,7 +259,7 @@ impl BranchSummary {
         let versions = newest.chain(pins.map(|(name, pin)| (Some(name.clone()), pin)));
         let versions = versions.map(|(pinned_as, pin)| SetAside {
             version: pin.version,
-            steps: pin.version.steps().saturating_sub(shared_steps),
+            steps: loser.steps_between(shared_steps, pin.version.steps()),
             weights: pin.weights.clone(),
             adapters: pin.adapters.clone(),
             pinned_as,
@@ -211,6 +300,18 @@ impl ModelState {
         }
         for job in &merge.stopped {
             self.apply(log_term, &ControlEntry::JobEnded { job: *job, end: JobEnd::Stopped, by: None });
+        }
+        for run in &merge.runs {
+            if !self.all_jobs().any(|known| run.jobs.iter().any(|job| job.job == known.job)) {
+                self.carried.push(run.clone());
+            }
+        }
+        for job in &merge.deleted {
+            // The winner may have resumed the run since.
+            for job in self.run(*job).iter().flat_map(Run::jobs).map(|job| job.job).collect::<Vec<_>>() {
+                self.apply(log_term, &ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None });
+            }
+            self.apply(log_term, &ControlEntry::RunDeleted { job: *job });
         }
         if merge.dropped {
             self.apply(log_term, &ControlEntry::ModelDropped);

@@ -5,21 +5,21 @@ use crate::manifest::{DeltaManifest, Manifest};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-/// The name of the newest job's best version. Each job's own is [`best_of`] it.
+/// The name of a run's best version.
 pub const BEST: &str = "best";
-/// Jobs whose best version stays pinned: a new job must not cost the result of the one before at once.
+/// The number of jobs whose best version release 0.6.0 kept pinned.
 pub const BEST_PINS_MAX: usize = 3;
 /// Most pins that users name. Each keeps a model's weights on two disks.
 pub const NAMED_PINS_MAX: usize = 32;
 const NAME_LEN_BYTES_MAX: usize = 64;
 
-/// The name under which a job's best version is pinned.
+/// The name under which release 0.6.0 pinned a job's best version.
 #[must_use]
 pub fn best_of(job: JobId) -> String {
     format!("{BEST}-{}", job.short())
 }
 
-/// Whether leaders set the pin of this name.
+/// Whether the name is [`BEST`], or one that leaders of release 0.6.0 gave.
 #[must_use]
 pub fn is_automatic(name: &str) -> bool {
     name.strip_prefix(BEST).is_some_and(|rest| rest.is_empty() || rest.starts_with('-'))
@@ -85,13 +85,12 @@ impl Pins {
         self.0.iter()
     }
 
-    /// The pin of this name, with the name under which it is stored: [`BEST`] stands for that of the newest job.
+    /// The pin of this name.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<(&String, &PinnedVersion)> {
-        if name == BEST { self.automatic().max_by_key(|(_, pin)| pin.version) } else { self.0.get_key_value(name) }
+    pub fn get(&self, name: &str) -> Option<&PinnedVersion> {
+        self.0.get(name)
     }
 
-    /// Jobs run one after another, so a later job's best version is never the older one.
     fn automatic(&self) -> impl Iterator<Item = (&String, &PinnedVersion)> {
         self.iter().filter(|(name, _)| is_automatic(name))
     }
@@ -159,7 +158,6 @@ mod tests {
         }
         let versions: Vec<u64> = pins.iter().map(|(_, pin)| pin.version.0).collect();
         assert_eq!(versions, [42, 32, 22, 0]);
-        assert_eq!(pins.get(BEST), Some((&"best-ecececec".to_owned(), &pin(42))));
         assert_eq!((pins.set("first", None), pins.set("first", None)), (Ok(true), Ok(false)));
     }
 

@@ -1,4 +1,4 @@
-//! Jobs that resume others, on the same model or on a copy of it. A job and those that it resumes are one *run*.
+//! Jobs that resume others, on the same model or on a copy of it.
 
 use crate::control::{JobEnd, JobState, ModelFiles, ModelState, Reference};
 use crate::ids::{JobId, ModelName, PolicyVersion};
@@ -41,8 +41,7 @@ impl ResumePoint {
     /// The value of [`JobSpec::resumes`] for a job that goes on from here.
     #[must_use]
     pub fn place(&self) -> Resumed {
-        let JobState { job, spec, .. } = &self.source;
-        Resumed { model: spec.model.clone(), job: *job, version: self.version, steps: self.source.run_steps() }
+        self.source.place_at(self.version)
     }
 }
 
@@ -123,6 +122,25 @@ impl JobSpec {
 }
 
 impl JobState {
+    fn place_at(&self, version: PolicyVersion) -> Resumed {
+        Resumed { model: self.spec.model.clone(), job: self.job, version, steps: self.run_steps() }
+    }
+
+    /// Takes over as much of the progress of `source` as means the same under this job's settings.
+    pub(crate) fn inherit(&mut self, source: Self) {
+        let steering = |spec: &JobSpec| spec.trainer.update_kl_target.map(|_| spec.trainer.learning_rate);
+        self.rate_factor = source.rate_factor.filter(|_| steering(&self.spec) == steering(&source.spec));
+        if self.spec.tasks.iter().map(|set| &set.train).eq(source.spec.tasks.iter().map(|set| &set.train)) {
+            self.lowest_rewards = source.lowest_rewards;
+            if self.spec.draw_by_difficulty {
+                self.difficulties = source.difficulties;
+            }
+            if self.spec.seed == source.spec.seed {
+                self.sets = source.sets;
+            }
+        }
+    }
+
     /// The committed steps of this job and of those that it resumes.
     #[must_use]
     pub fn run_steps(&self) -> u64 {
@@ -132,7 +150,7 @@ impl JobState {
     /// Whether the job's next step is the first of a run, before which the model's adapters are merged.
     #[must_use]
     pub fn begins_afresh(&self) -> bool {
-        self.steps == 0 && self.spec.resumes.is_none()
+        self.spec.steps > 0 && self.run_steps() == 0
     }
 
     /// Whether a step of this job's run made `version`, or a later run did. `newest` is the job's newest version.
@@ -143,42 +161,10 @@ impl JobState {
 }
 
 impl ModelState {
-    /// The job that made the current version, unless that is version 0.
+    /// The job that took the newest step.
     #[must_use]
     pub fn last_trained_job(&self) -> Option<&JobState> {
         self.jobs.iter().rfind(|job| job.steps > 0)
-    }
-
-    /// What is kept of the training that made `version`; `None` for imported weights. The job's places in its task sets
-    /// are its newest ones, since only the record of the version's step has the earlier ones.
-    #[must_use]
-    pub fn resume_point(&self, version: PolicyVersion) -> Option<ResumePoint> {
-        let mut point = if version.steps() == 0 { self.fork.as_deref()?.clone() } else { self.bare_point(version)? };
-        let of_checkpoints = self.checkpoints.iter().filter_map(|kept| kept.optimizer_state.as_ref());
-        let states = of_checkpoints.chain(&self.optimizer_state);
-        let states = states.filter(|(of, _)| *of <= version && point.source.reaches_back_to(*of, version));
-        let newest = states.max_by_key(|(of, _)| *of);
-        point.optimizer_state = newest.map(|(_, state)| state.clone());
-        point.optimizer_age = newest.map_or(0, |(of, _)| {
-            let inherited = self.fork.as_ref().filter(|_| of.steps() == 0).map_or(0, |fork| fork.optimizer_age);
-            version.steps().saturating_sub(of.steps()).saturating_add(inherited)
-        });
-        let is_newest_run = self.last_trained_job().is_none_or(|job| job.reaches_back_to(version, self.version));
-        point.reference = self.reference.as_ref().filter(|_| is_newest_run).map(|first| first.weights.clone());
-        Some(point)
-    }
-
-    fn bare_point(&self, version: PolicyVersion) -> Option<ResumePoint> {
-        let mut steps = version.steps();
-        for job in &self.jobs {
-            if steps <= job.steps {
-                let source = JobState { steps, evaluations: Vec::new(), ..job.clone() };
-                let (adapters, optimizer_state, reference) = Default::default();
-                return Some(ResumePoint { source, version, adapters, optimizer_state, optimizer_age: 0, reference });
-            }
-            steps -= job.steps;
-        }
-        None
     }
 
     pub(crate) fn begin_as_fork(&mut self, fork: &ResumePoint) {
@@ -189,36 +175,22 @@ impl ModelState {
         self.fork = Some(Box::new(fork.clone()));
     }
 
-    /// Gives a new `job` the progress of the one that it resumes. It fails if another job has come in between, which two
-    /// users or two branches can bring about.
+    /// Gives a resume of release 0.6.0, which names no start, the progress of the job that made the current version. It
+    /// fails if another job has come in between.
     pub(crate) fn take_over(&self, job: &mut JobState) {
-        let Some(resumed) = &job.spec.resumes else { return };
+        let Some(resumed) = job.spec.resumes.as_ref().filter(|_| job.spec.start.is_none()) else { return };
         let is_busy = self.jobs.iter().any(|other| other.end.is_none() && other.spec.steps > 0);
-        let point = self.resume_point(self.version).filter(|point| !is_busy && point.place() == *resumed);
-        let source = match point {
-            Some(ResumePoint { source, .. }) => {
-                job.spec.check_resumes(&source.spec).map(|()| source).map_err(|why| why.to_string())
-            }
+        let newest = match self.last_trained_job() {
+            Some(newest) => Some((newest, self.version)),
+            None => self.fork.as_ref().map(|fork| (&fork.source, fork.version)),
+        };
+        let source = match newest.filter(|(source, version)| !is_busy && source.place_at(*version) == *resumed) {
+            Some((source, _)) => job.spec.check_resumes(&source.spec).map(|()| source).map_err(|why| why.to_string()),
             None => Err(format!("another job has gone on from version {}, which it was to resume", resumed.version)),
         };
-        let source = match source {
-            Ok(source) => source,
-            Err(why) => {
-                job.end = Some(JobEnd::Stopped);
-                job.failure = Some(why);
-                return;
-            }
-        };
-        let steering = |spec: &JobSpec| spec.trainer.update_kl_target.map(|_| spec.trainer.learning_rate);
-        job.rate_factor = source.rate_factor.filter(|_| steering(&job.spec) == steering(&source.spec));
-        if job.spec.tasks.iter().map(|set| &set.train).eq(source.spec.tasks.iter().map(|set| &set.train)) {
-            job.lowest_rewards = source.lowest_rewards;
-            if job.spec.draw_by_difficulty {
-                job.difficulties = source.difficulties;
-            }
-            if job.spec.seed == source.spec.seed {
-                job.sets = source.sets;
-            }
+        match source {
+            Ok(source) => job.inherit(source.clone()),
+            Err(why) => (job.end, job.failure) = (Some(JobEnd::Stopped), Some(why)),
         }
     }
 }

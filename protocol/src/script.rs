@@ -1,6 +1,7 @@
 //! How a Python script runs a job's episodes. The job keeps this, so that a script that attaches later runs them alike.
 
 use crate::field::{JobError, need};
+use crate::job::JobSpec;
 use schemars::JsonSchema;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_json::{Map, Value};
@@ -38,6 +39,45 @@ impl ScriptSettings {
         let len_bytes = crate::codec::encode(self).len();
         let expected = "at most 65536 bytes of `chat_template_kwargs`, `generation_kwargs` and names of functions";
         need(len_bytes <= LEN_BYTES_MAX, "script", expected, len_bytes)
+    }
+}
+
+/// Which clients run the episodes of a script's job.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum Clients {
+    /// Only those that name the job, as its scripts do, and those that run a bundle which was deployed for it.
+    #[default]
+    Own,
+    /// Also the clients' own agents, and any bundle of the model.
+    Any,
+}
+
+/// Which agents a job has episodes for.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum JobAgents {
+    /// Those of every client.
+    #[default]
+    Any,
+    /// Only the job's own code: see [`Clients::Own`].
+    OfScript,
+    /// None, because it trains on transcripts or on callers' tasks.
+    None,
+}
+
+impl JobSpec {
+    /// The agents that get the job's episodes. A job file that only sets a template's variables has no script.
+    #[must_use]
+    pub fn agents(&self) -> JobAgents {
+        let has_functions = self.script.as_ref().is_some_and(|script| !script.functions.is_empty());
+        if self.supervised || self.has_callers_tasks() {
+            JobAgents::None
+        } else if has_functions && self.clients == Some(Clients::Own) {
+            JobAgents::OfScript
+        } else {
+            JobAgents::Any
+        }
     }
 }
 

@@ -1,7 +1,8 @@
 //! The status of a model, as one member of its group sees it: version, jobs, and the leader's progress with the next step.
 
 use crate::algorithm::Preset;
-use crate::control::{EvaluationCompleted, JobEnd, JobState, ModelFiles};
+use crate::checkpoint::CheckpointKind;
+use crate::control::{EvaluationCompleted, JobEnd, ModelFiles};
 use crate::deployment::DeploymentsReport;
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, Term};
 use crate::job::JobSpec;
@@ -11,6 +12,7 @@ use crate::lineage::Lineage;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::pin::Pins;
 use crate::record::Fitness;
+use crate::run::{Run, RunStep};
 use crate::set_aside::SetAside;
 use crate::shared_step::StepShares;
 use crate::time::Timestamp;
@@ -60,8 +62,12 @@ pub struct ModelStatus {
     pub activity: Activity,
     /// Episodes of the job that runs; only its leader has them.
     pub ledger: Option<LedgerStatus>,
-    /// The model's jobs in the order of submission.
+    /// The jobs that are not over, the one whose version is served, and the last few others, in the order of submission.
     pub jobs: Vec<JobStatus>,
+    /// The version of a job that the model serves.
+    pub served: Option<RunStep>,
+    /// The weights from which the model was imported, if it keeps them.
+    pub source: Option<Manifest>,
     /// The servers that the model was moved to; empty if it was not moved.
     #[serde(default)]
     pub servers: BTreeSet<NodeId>,
@@ -84,9 +90,6 @@ pub struct ModelStatus {
     /// The number of entries that the node's log has had.
     #[serde(default)]
     pub log_len: u64,
-    /// The versions that are kept without a pin, besides the newest ones.
-    #[serde(default)]
-    pub checkpoints: Vec<(crate::checkpoint::CheckpointKind, crate::pin::PinnedVersion)>,
 }
 
 /// What a running job lacks so that its next step comes.
@@ -115,16 +118,16 @@ pub struct Activity {
     pub redacted: String,
 }
 
-/// A job with its progress.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
+/// A job with its progress, which includes that of its resumes.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct JobStatus {
     /// The job's id.
     pub job: JobId,
     /// Its name in the job file.
     pub name: String,
-    /// Committed steps.
+    /// The number of its newest step.
     pub steps: u64,
-    /// Steps that it takes in all.
+    /// The number of its last step, when it is finished; 0 for an evaluation.
     pub of: u64,
     /// Cause of its end; `None` while it runs or waits.
     pub end: Option<JobEnd>,
@@ -145,6 +148,66 @@ pub struct JobStatus {
     /// Why the leader has stopped the job, if it could not be trained.
     #[serde(default)]
     pub failure: Option<String>,
+    /// Its id and those of its resumes, which episodes carry.
+    pub jobs: Vec<JobId>,
+    /// The one among `jobs` that runs, waits or ran last.
+    pub current: JobId,
+    /// The time at which that one was submitted.
+    pub resumed_at: Timestamp,
+    /// The step from which that one goes on.
+    pub resumed_step: u64,
+    /// The step at which it began, which is 0 unless it continues another job's numbers.
+    pub first_step: u64,
+    /// The versions with which it began and that its newest step made; null before it begins.
+    pub versions: Option<(PolicyVersion, PolicyVersion)>,
+    /// The step of its best evaluation.
+    pub best_step: Option<u64>,
+    /// How many of its newest evaluations measure the same. A resume can change what they measure.
+    pub comparable_evaluations: u64,
+    /// The version of another job from which it began, or which it evaluates.
+    pub origin: Option<RunStep>,
+    /// The versions that it keeps, besides the model's few newest ones. Empty on an untrusted node.
+    pub kept: Vec<KeptStep>,
+    /// The length of the weights and task sets that only this job keeps, where all jobs are listed.
+    pub size_bytes: u64,
+}
+
+/// A version that a job keeps.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct KeptStep {
+    /// The step that made it.
+    pub step: u64,
+    /// Its number in the model's history.
+    pub version: PolicyVersion,
+    /// Why it is kept, besides its pins.
+    pub kinds: Vec<CheckpointKind>,
+    /// The names under which it is pinned.
+    pub pins: Vec<String>,
+    /// Whether its optimizer state is kept too.
+    pub has_optimizer_state: bool,
+}
+
+impl KeptStep {
+    fn all_of(run: &Run<'_>) -> Vec<Self> {
+        let best = run.best_steps();
+        let of_step = |step: u64| {
+            let listed = run.checkpoints().filter(|(of, _)| *of == step).map(|(_, kept)| kept.kind);
+            let mut kinds: Vec<_> =
+                listed.filter(|it| matches!(it, CheckpointKind::Periodic | CheckpointKind::Recent)).collect();
+            kinds.extend((step == run.first_step()).then_some(CheckpointKind::Base));
+            kinds.extend(
+                (Some(step) == run.peak_step() && !kinds.contains(&CheckpointKind::Recent))
+                    .then_some(CheckpointKind::Peak),
+            );
+            kinds.extend(best.contains(&step).then_some(CheckpointKind::Best));
+            kinds.extend((step == run.last_step()).then_some(CheckpointKind::Last));
+            let pins = run.pins().filter(|(name, of)| *of == step && !crate::pin::is_automatic(name));
+            let pins = pins.map(|(name, _)| name.clone()).collect();
+            let has_optimizer_state = run.optimizer_states().any(|(of, _)| of == step);
+            Some(Self { step, version: run.version_of(step)?, kinds, pins, has_optimizer_state })
+        };
+        run.kept_steps().into_iter().filter(|_| run.trains()).filter_map(of_step).collect()
+    }
 }
 
 /// The settings of a job that a model card names, or that a script needs.
@@ -174,10 +237,10 @@ pub struct JobSettings {
     /// Null if the job does not set it.
     #[serde(default)]
     pub straggler_timeout_s: Option<u32>,
-    /// How a Python script runs its episodes; null once the job is over, except for the last job that trained its model.
+    /// How a Python script runs its episodes; null in lists, once the job is over.
     #[serde(default)]
     pub script: Option<Box<crate::script::ScriptSettings>>,
-    /// The job that it resumes.
+    /// The job whose training it took over, if it is a fork.
     #[serde(default)]
     pub resumes: Option<crate::resume::Resumed>,
     /// The node at which it was submitted, if that is recorded.
@@ -211,20 +274,34 @@ impl PrintedFormula {
     }
 }
 
-impl From<&JobState> for JobStatus {
-    fn from(job: &JobState) -> Self {
+impl From<&Run<'_>> for JobStatus {
+    fn from(run: &Run<'_>) -> Self {
+        let (first, job, best_step) = (run.first_job(), run.current_job(), run.best_step());
+        // A resume may find that another branch has taken its steps already.
+        let is_cut_short = job.end == Some(JobEnd::Finished) && job.steps == 0 && job.spec.continues().is_some();
         Self {
-            job: job.job,
+            job: run.id(),
             name: job.spec.name.clone(),
-            steps: job.steps,
-            of: job.spec.steps,
+            steps: run.last_step(),
+            of: if is_cut_short { run.last_step() } else { job.spec.planned_steps().max(run.last_step()) },
+            jobs: run.jobs().map(|job| job.job).collect(),
+            current: job.job,
+            resumed_at: job.at,
+            resumed_step: job.spec.steps_before(),
+            first_step: run.first_step(),
+            versions: run.version_of(run.first_step()).zip(run.version_of(run.last_step())),
+            best_step,
+            comparable_evaluations: run.comparable_evaluations(),
+            origin: run.origin(),
+            kept: KeptStep::all_of(run),
+            size_bytes: 0,
             end: job.end.clone(),
             failure: job.failure.clone(),
-            evaluations: job.evaluations.clone(),
-            at: job.at,
+            evaluations: run.evaluations(),
+            at: first.at,
             callers: job.spec.has_callers_tasks(),
             group_size: job.spec.group_size,
-            best: job.best_evaluation().map(|best| best.version),
+            best: best_step.and_then(|step| run.version_of(step)),
             settings: Some(JobSettings {
                 supervised: job.spec.supervised,
                 algorithm: job.spec.trainer.algorithm.preset,
@@ -234,12 +311,12 @@ impl From<&JobState> for JobStatus {
                 groups_per_step: job.spec.groups_per_step,
                 seed: job.spec.seed,
                 datasets: job.spec.datasets.clone(),
-                warm_start: job.spec.warm_start,
+                warm_start: first.spec.warm_start,
                 formulas: PrintedFormula::all_of(&job.spec),
                 straggler_timeout_s: job.spec.straggler_timeout_s,
                 script: job.spec.script.clone().filter(|_| job.end.is_none()),
-                resumes: job.spec.resumes.clone(),
-                submitted_by: job.spec.submitted_by,
+                resumes: first.spec.resumes.clone(),
+                submitted_by: first.spec.submitted_by,
                 stopped_by: job.stopped_by,
                 has_kl_penalty: job.spec.trainer.algorithm.kl.coefficient > 0.0,
             }),

@@ -33,6 +33,7 @@ use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
 use crate::not_finite;
 use crate::rollout::Rollout;
+use crate::run::Run;
 use crate::shared_step::{ServerShare, Unshared};
 use crate::time::Timestamp;
 use crate::volunteers::Contribution;
@@ -301,11 +302,21 @@ pub struct StepCommitted {
     pub outcomes: Vec<GroupOutcome>,
 }
 
+impl StepCommitted {
+    /// Whether it is no job's step, but gave the model the weights from which a job starts.
+    #[must_use]
+    pub fn is_restart(&self) -> bool {
+        self.job == JobId::default()
+    }
+}
+
 /// A committed step for people and plots, without its manifests and lists.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
 pub struct StepSummary {
-    /// The job whose batch was trained.
+    /// The job whose batch was trained. A resumed job keeps its id.
     pub job: JobId,
+    /// The step's number in that job, from 1. A fork continues the numbers of its parent.
+    pub step: u64,
     /// The version that was trained.
     pub parent: PolicyVersion,
     /// The version that the step made.
@@ -324,10 +335,13 @@ pub struct StepSummary {
     pub metrics: StepMetrics,
 }
 
-impl From<StepCommitted> for StepSummary {
-    fn from(step: StepCommitted) -> Self {
+impl StepSummary {
+    /// The summary of a step of `run`. Without that it belongs to no job, as a restart or a step of a deleted run.
+    #[must_use]
+    pub fn new(step: StepCommitted, run: Option<&Run<'_>>) -> Self {
         Self {
-            job: step.job,
+            job: run.map(Run::id).unwrap_or_default(),
+            step: run.and_then(|run| run.step_of(step.version)).unwrap_or_default(),
             parent: step.parent,
             version: step.version,
             term: step.term,
@@ -423,4 +437,7 @@ pub struct EvaluationCompleted {
     pub version: PolicyVersion,
     /// By the name of the task set.
     pub scores: BTreeMap<String, EvalScore>,
+    /// The number of the step that made the version, or 0 for the version with which the job began.
+    #[serde(default)]
+    pub step: u64,
 }

@@ -4,11 +4,14 @@
 //! gossip carries [`Gossip`]. Bodies of rollouts and weights never travel by gossip.
 
 pub mod episodes;
+pub mod history;
 mod leader;
 mod models;
 mod scoring;
 
-pub use leader::{ANNOUNCED_MAX, Ask, JobAsk, LeaderCall, LeaderReply, MemberState, RolloutAnnouncement, WaitReason};
+pub use leader::{
+    ANNOUNCED_MAX, AgentCode, Ask, JobAsk, LeaderCall, LeaderReply, MemberState, RolloutAnnouncement, WaitReason,
+};
 pub use models::{DialFailure, ModelAnnouncement, ModelsCall, ModelsReply, Unreached};
 pub use scoring::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
 
@@ -105,6 +108,7 @@ impl Topic {
 
 /// A message by gossip, always small: bodies go by calls.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[expect(clippy::large_enum_variant, reason = "a message is encoded or handled at once, and never kept")]
 pub enum Gossip {
     /// A node's record, on [`Topic::Nodes`].
     Node(SignedRecord),

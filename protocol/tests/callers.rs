@@ -21,21 +21,7 @@ fn spec(collection: CollectionRule) -> JobSpec {
 
 fn ledger_of(term: u64, spec: JobSpec) -> Ledger {
     spec.validate().expect("a valid job");
-    let (job, at, sets) = (JobId([9; 16]), Timestamp(0), vec![]);
-    let job = JobState {
-        job,
-        sets,
-        spec,
-        at,
-        steps: 0,
-        evaluations: Vec::new(),
-        end: None,
-        failure: None,
-        stopped_by: None,
-        rate_factor: None,
-        difficulties: Vec::new(),
-        lowest_rewards: Default::default(),
-    };
+    let job = JobState::new(JobId([9; 16]), spec, Timestamp(0));
     Ledger::new(job, Term(term), PolicyVersion(0), vec![])
 }
 

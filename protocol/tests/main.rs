@@ -5,5 +5,7 @@ mod advice;
 mod callers;
 mod layouts;
 mod ledger;
+mod runs;
+mod script_jobs;
 mod trust;
 mod weights;

@@ -138,7 +138,7 @@ fn of_two_jobs_that_resume_one_version_the_second_fails() {
         |job, version| ControlEntry::StepCommitted(Box::new(step(job, version, "weights", Some(("base", "adapters")))));
     let ended = |job| ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None };
     apply(&mut state, &[trained(FIRST, 1), ended(FIRST), ended(SECOND)]);
-    let point = state.resume_point(state.version).unwrap();
+    let point = state.run(FIRST).unwrap().resume_point(1).unwrap();
     let spec = Box::new(JobSpec { resumes: Some(point.place()), ..point.source.spec });
     let resuming = |id| ControlEntry::JobSubmitted { job: JobId([id; 16]), spec: spec.clone(), at: Timestamp(1) };
     let winner = JobId([3; 16]);

@@ -9,7 +9,7 @@ from ._agent import Environment, Episode, Message, ModelError, Result, Tool, Too
 
 __all__ = ["Environment", "Episode", "Message", "ModelError", "Result", "Tool", "ToolRun", "Unavailable", "run"]
 __all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
-__all__ += ["attach", "copy_model", "drop_model", "install_engines", "preview", "resume", "train", "where"]
+__all__ += ["attach", "copy_model", "drop_model", "evaluate", "install_engines", "jobs", "preview", "resume", "train", "where"]
 __all__ += ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
 
 if TYPE_CHECKING:
@@ -28,6 +28,8 @@ if TYPE_CHECKING:
         attach,
         copy_model,
         drop_model,
+        evaluate,
+        jobs,
         preview,
         resume,
         train,

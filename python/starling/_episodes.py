@@ -70,7 +70,7 @@ class Episodes:
 
     def __init__(self, node: Node, entry: dict[str, Any], solver: Solver, caller: Caller, policy: FailurePolicy) -> None:
         self.failure: BaseException | None = None
-        self._node, self._job, self._solver, self._caller, self._policy = node, entry["job"], solver, caller, policy
+        self._node, self._job, self._solver, self._caller, self._policy = node, entry["submissions"][-1], solver, caller, policy
         self._straggler_timeout_s = entry.get("straggler_timeout_s") or math.inf
         self._longest_s = 0.0
         self._watched = _Moment.now()

@@ -36,7 +36,7 @@ def install_engines(*, data: str | os.PathLike[str] | None = None, python: str |
     if node.is_own():
         node.restart()
     else:
-        warn(f"the node on {node.data} chose its engine at its start, and this process did not start it: restart it to use the GPU")
+        warn(f"the node on {node.data} chose its engine at its start, and is not this process's alone: restart it to use the GPU")
 
 
 def describe(node: Node) -> None:

@@ -3,62 +3,88 @@
 from __future__ import annotations
 
 import contextlib
-import dataclasses
+import datetime
+import functools
 import os
 import time
+import urllib.parse
 from collections.abc import Callable, Generator, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from ._calls import Caller
 from ._episodes import Episodes
 from ._errors import Error, Notices, notify
+from ._exports import replacing
 from ._failures import FailurePolicy
+from ._job_file import MeshName
 from ._loop import function_arguments
 from ._metrics import Evaluation, Step, evaluations_of
 from ._node import PATIENCE_S, Node, Refused
+from ._ownership import Ownership
 from ._progress import Progress
 from ._rewards import Rewards
 from ._solver import Solver
-from ._steps import StepReader, StepRecord, records_of
+from ._steps import StepReader, StepRecord, records_of, steps_route
 
 _LOOK_EVERY_S = 0.2
 # Shorter waits are a part of every election.
 _WAIT_TOLD_AFTER_S = 4
 # A server that catches up may not know the job yet. After this time the job is gone, for example with its model.
 _UNLISTED_MAX_S = 120
+# A node that has just started needs a moment to hear of the mesh's jobs.
+_JOB_KNOWN_WITHIN_S = 10
 
 
 class Job:
-    """Iterating over a job runs its episodes and yields its steps. `train` and `attach` make one."""
+    """Iterating over a job runs its episodes and yields its steps. A job includes its resumes, and keeps its results until deleted."""
 
     id: str
-    """The id by which `attach` and the command line find the job."""
+    """The id by which `attach`, `resume` and the command line find the job."""
     name: str
     """The job's display name."""
     model: str
-    """The model's name in the mesh."""
-    warm_start: Job | None
-    """The supervised job that runs first, if there is one."""
+    """The model's name in the mesh. As the `model` of another job, it means the weights that this model serves."""
+    submitted: datetime.datetime
+    """When the job was first submitted."""
 
-    def __init__(self, node: Node, job: str, solver: Solver | None, policy: FailurePolicy | None = None) -> None:
-        self.id = job
-        self.model = ""
+    def __init__(self, node: Node, entry: dict[str, Any], solver: Solver | None = None, policy: FailurePolicy | None = None) -> None:
+        self.id, self.name, self.model = entry["job"], entry["name"], MeshName(entry["model"])
+        self.submitted = datetime.datetime.fromtimestamp(entry["submitted"] / 1000).astimezone()
         self._policy = policy or FailurePolicy()
         self._node, self._solver = node, solver
-        entry = self._entry()
-        self.name = entry["name"]
-        self.model = entry["model"]
         if isinstance(solver, Rewards):
             solver.expect_steps_of((entry.get("groups_per_step") or 0) * (entry["group_size"] or 0))
-        self._steps = StepReader()
+        self._steps = StepReader(skipped=entry["first_step"])
+        self._number = self._steps.skipped
         self._is_stopped = False
-        self._steps_before: int = (entry.get("resumes") or {}).get("steps", 0)
-        first = entry.get("warm_start")
-        self.warm_start = Job(node, first, None) if first else None
+        self._submission: str = entry["submissions"][-1]
+        self._ownership = Ownership(node.data, self._submission)
+        self._warm_start_id: str | None = entry["warm_start"]
+
+    @functools.cached_property
+    def warm_start(self) -> Job | None:
+        """The supervised job that runs first, if there is one."""
+        return None if self._warm_start_id is None else Job(self._node, entry_named(self._node, self._warm_start_id, self.model))
+
+    @property
+    def state(self) -> Literal["running", "finished", "stopped", "failed"]:
+        """A job that waits for its model counts as running."""
+        entry = self._entry(evaluations=False)
+        return "failed" if entry["failure"] else entry["end"] or "running"
+
+    @property
+    def steps(self) -> int:
+        """The number of its newest step."""
+        return int(self._entry(evaluations=False)["steps"])
+
+    @property
+    def size_bytes(self) -> int:
+        """The length of the weights and task sets that `delete` frees."""
+        return int(entry_named(self._node, self.id)["size_bytes"])
 
     def __repr__(self) -> str:
-        return f"Job(id={self.id!r}, name={self.name!r}, model={self.model!r})"
+        return f"Job(id={self.id!r}, name={self.name!r}, model={self.model!r}, submitted={self.submitted:%Y-%m-%d %H:%M})"
 
     def __iter__(self) -> Iterator[Step]:
         """Yields the steps that this object has not yielded yet. Leaving the loop pauses this process's episodes, not the job."""
@@ -70,20 +96,25 @@ class Job:
         episodes, progress, solver = None, None, self._solver
         entry = self._entry(evaluations=False)
         try:
-            if self.warm_start is not None and self.warm_start._entry(evaluations=False)["end"] is None:
+            if solver is not None:
+                self._ownership.take()
+            if entry["steps"] == 0 and self.warm_start is not None and self.warm_start.state == "running":
                 notify(f"job {self.name} begins after its warm start, whose steps `job.warm_start` yields")
                 self.warm_start.wait()
-            if entry["end"] is None or entry["steps"] > self._steps.last.number:
-                progress = Progress(self._node, entry, self._steps.last.number, () if solver is None else solver.examples)
+            if entry["end"] is None or entry["steps"] > self._number:
+                progress = Progress(self._node, entry, self._number, () if solver is None else solver.examples)
             while True:
+                if solver is not None and entry["submissions"][-1] != self._submission:
+                    # The resume may have other functions, and has its own object.
+                    entry = {**entry, "end": "stopped"}
                 if isinstance(solver, Rewards):
-                    solver.state.global_step = self._steps_before + entry["steps"]
-                    solver.state.max_steps = self._steps_before + entry["of"]
+                    solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
                 if episodes is None and solver is not None and entry["end"] is None:
                     episodes = Episodes(self._node, entry, solver, caller, self._policy)
-                if entry["steps"] != self._steps.last.number:
-                    for step, _ in self._steps.read(self._records_after, entry["steps"]):
-                        yield dataclasses.replace(step, number=self._steps_before + step.number)
+                if entry["steps"] > self._steps.skipped and entry["version"] != self._steps.version:
+                    for step, _ in self._steps.read(self._records_from):
+                        self._number = step.number
+                        yield step
                 if entry.get("failure"):
                     raise Error(f"job {self.name} has failed, because {entry['failure']}")
                 if episodes is not None and episodes.failure is not None:
@@ -100,8 +131,9 @@ class Job:
                 if episodes is not None:
                     episodes.close()
             finally:
+                self._ownership.release()
                 if progress is not None:
-                    progress.close(0 if entry["end"] is None else entry["steps"])
+                    progress.close(entry["end"] is not None)
             if any(self.retries.values()):
                 notify("failures so far: {error} with an error, and {timeout} with a timeout".format(**self.retries))
             if entry["end"] is None and not self._is_stopped:
@@ -115,9 +147,14 @@ class Job:
 
     def stop(self) -> None:
         """Ends the job, with its warm start. Their steps stay committed, and `resume` goes on from them."""
-        if self._entry()["end"] is None:
+        if self.state == "running":
             self._node.command("job", "stop", self.id)
         self._is_stopped = True
+
+    def delete(self) -> None:
+        """Deletes a job that is over, with its weights, pins, task sets, episodes and evaluations. What its model serves stays."""
+        seconds = self._node.command("job", "delete", self.id)["freed_within_s"]
+        notify(f"job {self.name} is deleted. Running nodes free its disk space within {seconds} s.")
 
     @property
     def retries(self) -> dict[str, int]:
@@ -127,13 +164,13 @@ class Job:
     @property
     def evaluations(self) -> list[Evaluation]:
         """The evaluations that have finished, the oldest first."""
-        return [dataclasses.replace(it, step=self._steps_before + it.step) for it in evaluations_of(self._entry())]
+        return evaluations_of(self._entry())
 
     @property
     def best(self) -> Evaluation | None:
-        """The best of the evaluations, whose version is pinned."""
-        version = self._entry().get("best")
-        return next((evaluation for evaluation in self.evaluations if evaluation.version == version), None)
+        """The best of the evaluations, whose weights are kept."""
+        entry = self._entry()
+        return next((evaluation for evaluation in reversed(evaluations_of(entry)) if evaluation.step == entry["best_step"]), None)
 
     def export(
         self,
@@ -148,7 +185,8 @@ class Job:
     ) -> Path:
         """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT. `format="gguf"` writes either for llama.cpp.
 
-        `version` is `"best"`, a pin's name or a version's number. The default is the job's newest step.
+        `version` is a step's number, `"best"`, `"peak"` or a pin's name. The default is the job's newest step.
+        `folder` must be new, empty, or an unchanged export of a job that still exists, which is then replaced.
         An adapter's base model is written beside it, unless the Hub has that model or you pass `base=False`.
         With `thank_volunteers`, the model card lists the volunteers that have a name.
         """
@@ -156,7 +194,9 @@ class Job:
         options += ["--no-base"] if adapter and not base else []
         options += ["--thank-volunteers"] if thank_volunteers else []
         path = Path(folder).expanduser().absolute()
-        self._node.command("checkpoint", "export", "--out", str(path), *options, "--", self._versioned(version))
+        options += ["--", self._versioned(version)]
+        with replacing(path, self._node.data, self.id, lambda earlier: any(job["job"] == earlier for job in listed_jobs(self._node))):
+            self._node.command("checkpoint", "export", "--out", str(path), *options)
         return path
 
     def pin(self, name: str, version: int | str | None = None) -> None:
@@ -164,25 +204,15 @@ class Job:
         self._node.command("checkpoint", "pin", "--", self._versioned(version), name)
 
     def _versioned(self, version: int | str | None) -> str:
-        if version == "best":
-            if self.best is None:
-                raise Error(f"job {self.name} has no best version, because it has finished no evaluation: give it `heldout`")
-            # The model's own `best` is that of its newest job.
-            version = f"best-{self.id[:8]}"
-        elif version is None:
-            steps = self._steps_after(max(self._steps.last.version - 1, 0))
-            if not steps:
-                raise Error(f"job {self.name} has no step to export: iterate over it, or call `wait()`")
-            version = steps[-1][0]["version"]
-        return f"{self.model}@{version}"
+        entry = self._entry(evaluations=False)
+        if version is None and entry["steps"] == entry["first_step"]:
+            raise Error(f"job {self.name} has no step to export: iterate over it, or call `wait()`")
+        return self.id if version is None else f"{self.id}@{version}"
 
-    def _steps_after(self, version: int) -> list[tuple[dict[str, Any], dict[str, float]]]:
-        return [(record.summary, record.metrics) for record in self._records_after(version)]
-
-    def _records_after(self, version: int) -> list[StepRecord]:
+    def _records_from(self, version: int = 0) -> list[StepRecord]:
         while True:
             try:
-                return records_of(self.id, self._node.insist(f"/starling/v1/steps/{self.model}?from={version + 1}&flat=true"))
+                return records_of(self._node.insist(steps_route(self.model, self.id, version)))
             except Refused as error:
                 if error.status != 503:
                     raise
@@ -196,10 +226,13 @@ class Job:
         begun = explained = time.monotonic()
         while True:
             try:
-                for entry in self._jobs(evaluations):
-                    if entry["job"] == self.id and "submitted" in entry:
-                        return entry
-                cause = self._missing_server()
+                recent = self._node.request(f"/starling/v1/jobs?progress_of={self.model}", timeout_s=PATIENCE_S)["jobs"]
+                cause = next((f"a server of {self.model}: {entry['error']}" for entry in recent if "error" in entry), None)
+                found = next((entry for entry in recent if entry["job"] == self.id and "submitted" in entry), None)
+                if cause is None and (evaluations or found is None):
+                    found = self._whole_entry()
+                if found is not None:
+                    return found
             except Refused as error:
                 if error.status != 503 or (self._node.has_died() and time.monotonic() - begun > PATIENCE_S):
                     raise
@@ -212,14 +245,31 @@ class Job:
                 raise Error(f"the node on {self._node.data} has not listed job {self.id} for {_UNLISTED_MAX_S} s: see `starling status`")
             pause(_LOOK_EVERY_S)
 
-    def _missing_server(self) -> str | None:
-        jobs = self._jobs(evaluations=False)
-        missing = [entry for entry in jobs if "error" in entry and (entry["model"] == self.model or entry["job"] == self.id)]
-        return f"a server of {missing[0]['model']}: {missing[0]['error']}" if missing else None
+    def _whole_entry(self) -> dict[str, Any] | None:
+        try:
+            entry = self._node.request(f"/starling/v1/jobs?model={self.model}&named={self.id}", timeout_s=PATIENCE_S)["jobs"][0]
+        except Refused as error:
+            if error.status != 404:
+                raise
+            return None
+        return entry if "submitted" in entry and not entry["dropped"] else None
 
-    def _jobs(self, evaluations: bool) -> list[dict[str, Any]]:
-        query = f"?{'model' if evaluations else 'progress_of'}={self.model}" if self.model else ""
-        return self._node.request(f"/starling/v1/jobs{query}", timeout_s=PATIENCE_S)["jobs"]
+
+def entry_named(node: Node, job: str, model: str | None = None) -> dict[str, Any]:
+    """The job with this name, id or id prefix, as the node lists it. Only the node resolves names."""
+    query = urllib.parse.urlencode({"named": job, **({"model": model} if model else {})})
+    deadline = time.monotonic() + _JOB_KNOWN_WITHIN_S
+    while True:
+        try:
+            entry: dict[str, Any] = node.insist(f"/starling/v1/jobs?{query}")["jobs"][0]
+            if "submitted" in entry:
+                return entry
+            problem = f"no server of {entry['model']} reports job {job}: {entry['error']}"
+        except Refused as error:
+            problem = str(error)
+        if time.monotonic() > deadline:
+            raise Error(f"job: {problem} (data={str(node.data)!r})")
+        time.sleep(0.2)
 
 
 def listed_jobs(node: Node) -> list[dict[str, Any]]:

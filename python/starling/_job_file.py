@@ -10,7 +10,7 @@ import os
 import re
 from collections.abc import Callable, Mapping
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from ._errors import Error, error_in
 from ._node import Failure
@@ -24,6 +24,8 @@ _HUB_MODEL = re.compile(
     r"(?P<host>hf://|(https://)?(hf|huggingface)\.co/)?(?P<repository>\w[\w.-]*/\w[\w.-]*)(?P<rest>[@:/?].*)?", re.ASCII
 )
 _HUB_NAME = re.compile(r"(?P<owner>\w[\w.-]*)/\w[\w.-]*(@[\w./-]+)?", re.ASCII)
+# The copies that a node makes by itself.
+_COPY = re.compile(r"[\w.-]+(/[\w.-]+)?/copy-\d+", re.ASCII)
 _FILE_ENDINGS = (".jsonl", ".json", ".csv", ".tsv", ".parquet", ".txt", ".gz", ".gguf", ".safetensors")
 
 
@@ -44,8 +46,16 @@ class TaskSet:
         self.keys = keys
 
 
+class MeshName(str):
+    """The name of a model in the mesh, which means what that model serves even if a directory or a model of the Hub has the name too."""
+
+    __slots__ = ()
+
+
 def model_table(model: Model | Mapping[str, Any]) -> dict[str, Any]:
-    """The job file's `model` for a name on the Hub or in the mesh, a path, or such a table."""
+    """The job file's `model` for a name on the Hub, a model or a job of the mesh, a path, or such a table."""
+    if isinstance(model, MeshName):
+        return {"name": str(model), "from": "mesh"}
     if isinstance(model, Mapping):
         table = {**(model_table(model["path"]) if model.get("path") else {}), **{k: v for k, v in model.items() if k != "path"}}
         if model.get("quantize") and "name" in table and "name" not in model:
@@ -55,8 +65,10 @@ def model_table(model: Model | Mapping[str, Any]) -> dict[str, Any]:
     if not isinstance(model, (str, os.PathLike)):
         raise TypeError(f"model: expected a name, a path or a dict, got {type(model).__name__}")
     if isinstance(model, str) and not os.path.exists(model) and "/" not in model and not model.endswith(".gguf"):
-        # Without `from`, a mistyped name would train a copy of the embedded model.
-        return {"name": model, "from": "embedded" if model == _EMBEDDED_MODEL else "mesh"}
+        name, _, version = model.partition("@")
+        return {"name": name, "from": "embedded" if model == _EMBEDDED_MODEL else "mesh", **({"version": version} if version else {})}
+    if isinstance(model, str) and _COPY.fullmatch(model) and not os.path.exists(model):
+        return model_table(MeshName(model))
     if isinstance(model, str) and (named := _HUB_MODEL.fullmatch(model)) and not os.path.exists(model.partition("/")[0]):
         rest = named["rest"] or ""
         if named["host"] or rest.startswith(":") or (rest.count("/") == 1 and rest.endswith(".gguf")):
@@ -67,8 +79,10 @@ def model_table(model: Model | Mapping[str, Any]) -> dict[str, Any]:
     return {"name": re.sub(r"[^A-Za-z0-9._-]", "-", Path(path).name.removesuffix(".gguf"))[:128], "path": path}
 
 
-def teacher_table(teacher: Model | TeacherSettings, has_reward: bool) -> dict[str, Any]:
+def teacher_table(teacher: Model | TeacherSettings | Literal[False], has_reward: bool) -> dict[str, Any] | Literal[False]:
     """The job file's `teacher` for a model, or for such a table."""
+    if teacher is False:
+        return False
     table: dict[str, Any] = dict(teacher) if isinstance(teacher, Mapping) and "model" in teacher else {"model": teacher}
     return {"alone": not has_reward, **table, "model": model_table(table["model"])}
 
@@ -125,10 +139,7 @@ class JobFiles:
             replaced.replace(file)
 
     def write(self, keys: Mapping[str, Any]) -> None:
-        job = dict(keys)
-        if job.get("tasks") and not job.get("resume") and all("heldout" in table for table in job["tasks"]):
-            job.setdefault("evaluate", {"at_start": True, "at_end": job.get("steps") != 0})
-        self.job.write_text(as_json(job, ""), encoding="utf-8")
+        self.job.write_text(as_json(keys, ""), encoding="utf-8")
 
     def explain(self, failure: Failure) -> Error:
         """The error for a command's failure. It names the caller's argument and row in place of a file of rows and its line."""

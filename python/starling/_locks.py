@@ -6,6 +6,7 @@ import os
 import sys
 import time
 import weakref
+from pathlib import Path
 from typing import IO
 
 _locked: weakref.WeakSet[IO[str]] = weakref.WeakSet()
@@ -21,6 +22,18 @@ def lock(file: IO[str], *, wait: bool = False) -> None:
             if not wait:
                 raise
         time.sleep(0.01)
+
+
+def is_locked(path: Path) -> bool:
+    """The test holds the lock for a moment, so another one at the same time may find it locked."""
+    try:
+        with path.open("r+") as file:
+            lock(file)
+    except FileNotFoundError:
+        return False
+    except BlockingIOError:
+        return True
+    return False
 
 
 def _close_inherited() -> None:

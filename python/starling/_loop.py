@@ -6,11 +6,11 @@ import dataclasses
 import json
 import keyword
 import sys
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from ._agent import Environment, Tool, _environment_agent
-from ._errors import notify, warn
+from ._errors import Error, notify, warn
 from ._failures import FailurePolicy
 from ._rewards import RewardFunction, Rewards, name_of
 from ._solver import CALLS_DEFAULT, Agent, AgentSolver, RequestFields, Solver
@@ -118,22 +118,31 @@ class Loop:
             "functions": {name: _names(getattr(self, name)) for name in _FUNCTIONS if getattr(self, name) is not None},
         }
 
-    def resuming(self, script: Mapping[str, Any], given: set[str]) -> Loop:
-        """Takes all values but the `given` ones from a job's `script`, and tells how the episodes will differ from the job's."""
+    def changes(self, given: Collection[str]) -> dict[str, Any]:
+        """The part of `table` that replaces the values of an earlier job: the functions, and the arguments that are `given`."""
+        changes = {name: value for name, value in self.table().items() if name in ("functions", *given)}
+        if "generation_kwargs" not in given and self._generation_kwargs():
+            changes["generation_kwargs"] = self._generation_kwargs()
+        return changes
+
+    def check_functions(self, job: str, script: Mapping[str, Any]) -> None:
+        """Refuses to run a job's episodes with other functions than its own, which would change its reward."""
+        functions = self.table()["functions"]
+        own, earlier = ({argument: sorted(names) for argument, names in it.items()} for it in (functions, script["functions"]))
+        if own and earlier and own != earlier:
+            expected, got = (", ".join(function_arguments({"functions": it})) for it in (script["functions"], functions))
+            remedy = "pass them again, or change them with `change_functions=True`"
+            raise Error(f"expected the functions of job {job}, {expected}, got {got}; {remedy}")
+
+    def resuming(self, script: Mapping[str, Any], given: Collection[str]) -> Loop:
+        """Takes all values but the `given` ones from a job's `script`, and tells which of those differ from the job's."""
         functions, earlier = self.table()["functions"], script["functions"]
         if not functions:
             return self
-        for name, names in earlier.items():
-            if name not in functions and names:
-                warn(f"the job was started with {_argument(name, names)}, and `attach` got no `{name}`: the episodes run without it")
-        for name, names in functions.items():
-            if names != earlier.get(name, []):
-                notify(f"the job was started with {_argument(name, earlier[name]) if name in earlier else f'no `{name}`'}, "
-                       f"and goes on with {_argument(name, names)}")
         fields = dict(script["generation_kwargs"])
         values = {name: script[name] for name in (*_NUMBERS, "chat_template_kwargs")}
         values.update({name: fields.pop(name, None) for name in _OWN_FIELDS}, generation_kwargs=fields)
-        for name in sorted(given & values.keys()):
+        for name in sorted(values.keys() & set(given)):
             own, before = _comparable(getattr(self, name)), _comparable(values.pop(name))
             if own != before:
                 notify(f"the job was started with {name}={before!r:.200}, and goes on with {own!r:.200}")

@@ -10,7 +10,10 @@ from typing import Any
 
 @dataclasses.dataclass(frozen=True)
 class Step:
-    """A committed step. `number` counts from 1, and goes on across a resume. `reward` is the mean over its scored episodes, or NaN."""
+    """A committed step. `reward` is the mean over its scored episodes, or NaN.
+
+    `number` counts from 1 and goes on across a resume. `version` is the same number, by which `Job.export` takes the step's weights.
+    """
 
     number: int
     version: int
@@ -39,27 +42,25 @@ class Evaluation:
     """The number of episodes that got no reward."""
 
 
-def step_of(number: int, summary: dict[str, Any], flat: dict[str, float]) -> Step:
+def step_of(summary: dict[str, Any], flat: dict[str, float]) -> Step:
     episodes, means = summary["metrics"]["episodes"], summary["metrics"]["reward"]
     reward = sum(mean * episodes[name] for name, mean in means.items()) / (sum(episodes[name] for name in means) or math.nan)
     ends, unscored = _episode_counts([summary["metrics"]])
-    return Step(number, summary["version"], reward, flat, ends, unscored)
+    return Step(summary["step"], summary["step"], reward, flat, ends, unscored)
 
 
 def evaluations_of(job: dict[str, Any]) -> list[Evaluation]:
-    return [evaluation_of(scores, flat, job["steps"]) for scores, flat in zip(job["evaluations"], job["evaluation_metrics"])]
+    return [evaluation_of(scores, flat) for scores, flat in zip(job["evaluations"], job["evaluation_metrics"])]
 
 
-def evaluation_of(evaluation: dict[str, Any], flat: dict[str, float], last_step: int) -> Evaluation:
+def evaluation_of(evaluation: dict[str, Any], flat: dict[str, float]) -> Evaluation:
     means = [flat.get(f"heldout/{tasks}", flat.get(f"heldout_greedy/{tasks}", math.nan)) for tasks in evaluation["scores"]]
-    phase = evaluation["phase"]
-    step = 0 if phase == "start" else last_step if phase == "end" else phase["step"]
     ends, unscored = _episode_counts(list(evaluation["scores"].values()))
-    return Evaluation(step, evaluation["version"], sum(means) / max(len(means), 1), flat, ends, unscored)
+    return Evaluation(evaluation["step"], evaluation["step"], sum(means) / max(len(means), 1), flat, ends, unscored)
 
 
 def _episode_counts(records: list[dict[str, Any]]) -> tuple[dict[str, int], int]:
-    """The ends and the unscored episodes of all records together. Older releases record neither."""
+    """The ends and the unscored episodes of all records together."""
     ends: collections.Counter[str] = collections.Counter()
     unscored = 0
     for record in records:

@@ -22,6 +22,7 @@ from pathlib import Path
 from typing import Any
 
 from ._errors import Error, error_in, notify
+from ._scripts import Scripts
 
 # The package works with the node of its own release only.
 RELEASE = "0.7.0"
@@ -67,17 +68,13 @@ Explain = Callable[[Failure], Error]
 
 
 class Node:
-    """Uses the node that runs on `data`, or starts one with `options` that ends with this process."""
+    """Uses the node that runs on `data`, or starts one with `options` that ends with the last script that uses it."""
 
     def __init__(self, data: str | os.PathLike[str] | None, options: Sequence[str], starts: bool = True) -> None:
         self.data = data_directory(data)
         self._program = program()
-        if not starts:
-            return
-        if not self._answers():
-            self._start(options)
-        elif options and _started.get(self.data) != list(options):
-            notify(f"node_options are not applied, because a node already runs on {self.data}")
+        if starts:
+            self._join(options)
 
     def request(self, path: str, body: Any = None, key: str | None = None, timeout_s: float = _ANSWER_TIME_MAX_S) -> Any:
         """Posts `body`, or gets `path` if there is none. The default key is the admin token."""
@@ -142,17 +139,20 @@ class Node:
         return self._answers()
 
     def is_own(self) -> bool:
-        """Whether this process started the node that runs."""
-        return self.data in _processes and not self.has_died()
+        """Whether this process started the node that runs, and no other script uses it."""
+        use = _use_of(self.data)
+        return use.is_starter() and not use.scripts.has_others()
 
     def restart(self) -> None:
-        """Starts this process's node again, with the same options."""
-        _stop(_processes[self.data], os.getpid())
-        self._start(_started[self.data])
+        """Starts this process's own node again, with the same options."""
+        use = _use_of(self.data)
+        use.end()
+        self._join(use.options)
 
     def has_died(self) -> bool:
-        """Whether this process started the node and it has ended, so that probably nobody will start it again."""
-        return self.data in _processes and _processes[self.data].poll() is not None
+        """Whether a script started the node and it has ended, so that probably nobody will start it again."""
+        use = _use_of(self.data)
+        return use.is_of_scripts and not use.scripts.has_node()
 
     def _answers(self) -> bool:
         try:
@@ -166,52 +166,76 @@ class Node:
             )
         return True
 
-    def _start(self, options: Sequence[str]) -> None:
-        self.data.mkdir(parents=True, exist_ok=True)
+    def _join(self, options: Sequence[str]) -> None:
+        use = _use_of(self.data)
+        with use.scripts.joining():
+            # A node whose script was killed may still be starting, and one that got a signal may be ending.
+            while not (answers := self._answers()) and (use.scripts.has_node() or use.is_starter()):
+                time.sleep(0.05)
+            if not answers:
+                self._start(use, options)
+            elif options and not (use.is_starter() and use.options == list(options)):
+                notify(f"node_options are not applied, because a node already runs on {self.data}")
+            use.is_of_scripts = use.scripts.has_node()
+
+    def _start(self, use: _Use, options: Sequence[str]) -> None:
         log = self.data / "node.log"
         has_port = any(option.split("=")[0] == "--http" for option in options)
         port = [] if has_port else ["--http", "127.0.0.1:0"]
-        words = [self._program, "--data", str(self.data), "node", "run", "--stop-on-stdin-eof", *port, *options]
+        words = [self._program, "--data", str(self.data), "node", "run", "--stop-with-scripts", *port, *options]
         with log.open("ab") as output:
             offset = output.tell()
-            # In its own session it misses the terminal's Ctrl-C, so that open episodes can be given back first.
-            process = subprocess.Popen(
-                words, stdin=subprocess.PIPE, stdout=output, stderr=output, start_new_session=True, creationflags=_CREATION_FLAGS
+            # In its own session it misses the terminal's Ctrl-C, so that open episodes can be given back and other scripts go on.
+            use.process = subprocess.Popen(
+                words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, creationflags=_CREATION_FLAGS
             )
-        atexit.register(_stop, process, os.getpid())
+        use.options = list(options)
         while not self._answers():
-            if process.poll() is not None:
-                _stop(process, os.getpid())
+            if not use.is_starter():
                 raise Error(f"the node on {self.data} did not start:\n{log.read_bytes()[offset:][-2000:].decode(errors='replace')}")
             time.sleep(0.05)
-        _started[self.data] = list(options)
-        _processes[self.data] = process
-        notify(f"started a node that ends with this process; its log is {log}")
+        notify(f"started a node that ends with the last script that uses it; its log is {log}")
 
 
-# The options and the processes of the nodes that this process started.
-_started: dict[Path, list[str]] = {}
-_processes: dict[Path, subprocess.Popen[bytes]] = {}
+@dataclasses.dataclass
+class _Use:
+    """This process's use of a data directory. `process` and `options` are those of the last node that it started there."""
+
+    scripts: Scripts
+    process: subprocess.Popen[bytes] | None = None
+    options: list[str] = dataclasses.field(default_factory=list)
+    is_of_scripts: bool = False
+
+    def is_starter(self) -> bool:
+        return self.process is not None and self.process.poll() is None
+
+    def end(self) -> None:
+        """The last script waits for the end of the scripts' node, so that the next command finds the data directory free."""
+        if not self.scripts.leave():
+            return
+        deadline = time.monotonic() + PATIENCE_S
+        while (self.is_starter() or self.scripts.has_node()) and not self.scripts.has_others():
+            if time.monotonic() > deadline:
+                if self.process is not None:
+                    self.process.kill()
+                return
+            time.sleep(0.02)
+
+
+# A forked child inherits these and the exit handlers, so they are kept by process id.
+_uses: dict[tuple[int, Path], _Use] = {}
+
+
+def _use_of(data: Path) -> _Use:
+    pid, new = os.getpid(), _Use(Scripts(data))
+    use = _uses.setdefault((pid, data), new)
+    if use is new:
+        atexit.register(lambda: use.end() if os.getpid() == pid else None)
+    return use
 
 
 def data_directory(data: str | os.PathLike[str] | None) -> Path:
     return Path(data or os.environ.get("STARLING_DATA") or "~/.starling").expanduser().absolute()
-
-
-def _stop(process: subprocess.Popen[bytes], parent: int) -> None:
-    if os.getpid() != parent:  # A forked child inherits the exit handlers.
-        return
-    try:
-        if process.stdin:
-            process.stdin.close()
-        # A forked child may still hold the pipe. On Windows, which has none, `terminate` would kill.
-        if sys.platform != "win32":
-            process.terminate()
-        with contextlib.suppress(subprocess.TimeoutExpired):
-            process.wait(PATIENCE_S)
-    finally:
-        process.kill()
-        process.wait()
 
 
 def program() -> str:

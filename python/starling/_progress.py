@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import collections
 import contextlib
+import dataclasses
 import math
 import sys
 import threading
@@ -17,7 +18,7 @@ from ._hardware import waits_for_server
 from ._metrics import evaluations_of
 from ._node import Node, Refused
 from ._solver import Example
-from ._steps import StepReader, StepRecord, records_of
+from ._steps import StepReader, StepRecord, records_of, steps_route
 from ._view import Display, Lines, View
 
 _STEPS_EVERY_S = 1
@@ -41,10 +42,12 @@ class Progress:
         self._node, self._entry, self._examples = node, entry, examples
         self._told_steps = max(told_steps, entry["steps"] - _RECENT_STEPS)
         self._steps, self._view = StepReader(), View(entry["name"], entry["of"])
+        self._view.last = dataclasses.replace(self._view.last, number=min(told_steps, entry["steps"]))
         self._display: Display = (
             _notebook.Panel(self._view) if _notebook.is_in_kernel() else _terminal.Bar() if _terminal.is_free() else Lines()
         )
         self._seconds: collections.deque[float] = collections.deque(maxlen=_RECENT_STEPS)
+        self._last_number = 0
         self._waits: dict[str, float] = {}
         self._closed, self._is_display_closed = threading.Event(), False
         # Held for all calls of the display.
@@ -52,17 +55,17 @@ class Progress:
         self._thread = threading.Thread(target=self._run, name="starling-progress", daemon=True)
         self._thread.start()
 
-    def close(self, committed: int = 0) -> None:
-        """Reports the last steps. `committed` is their number if the job is over; otherwise a slow node must not delay a Ctrl-C."""
+    def close(self, is_over: bool) -> None:
+        """Reports the last steps. Unless the job is over, a slow node must not delay a Ctrl-C."""
         self._closed.set()
         # The interpreter's exit may have frozen the thread while it held a lock.
         if sys.is_finalizing():
             return
         try:
-            self._thread.join(None if committed else _STEPS_EVERY_S)
+            self._thread.join(None if is_over else _STEPS_EVERY_S)
             if not self._thread.is_alive():
                 with contextlib.suppress(Refused):
-                    self._read_steps(committed)
+                    self._read_steps()
                     self._read_job()
         finally:
             self._close_display()
@@ -95,7 +98,7 @@ class Progress:
         return self._node.request(f"/starling/v1/{route}", timeout_s=_ANSWER_TIME_MAX_S)
 
     def _read_job(self) -> dict[str, Any]:
-        jobs = self._get(f"jobs?model={self._entry['model']}")["jobs"]
+        jobs = self._get(f"jobs?model={self._entry['model']}&named={self._entry['job']}")["jobs"]
         job: dict[str, Any] = next((job for job in jobs if job["job"] == self._entry["job"] and "submitted" in job), {})
         if job:
             self._view.evaluations = evaluations_of(job)
@@ -117,21 +120,21 @@ class Progress:
         self._view.activity = str(activity.get("doing") or model.get("wait") or "")
         self._view.wait = "; ".join(filter(None, [*loading, model.get("at_leader_error"), *waits]))
 
-    def _records_after(self, version: int) -> list[StepRecord]:
-        return records_of(self._entry["job"], self._get(f"steps/{self._entry['model']}?from={version + 1}&flat=true"))
+    def _records_from(self, version: int) -> list[StepRecord]:
+        return records_of(self._node.request(steps_route(self._entry["model"], self._entry["job"], version), timeout_s=_ANSWER_TIME_MAX_S))
 
-    def _read_steps(self, committed: int = 0) -> None:
-        view, previous = self._view, self._steps.last
-        for step, record in self._steps.read(self._records_after, committed):
-            if previous.number and record.summary["parent"] != previous.version:
+    def _read_steps(self) -> None:
+        view, previous = self._view, self._last_number
+        for step, record in self._steps.read(self._records_from):
+            if step.number <= previous:
                 notify(
-                    f"the job's servers were separated, and step {step.number} continues another history than step {previous.number}. "
+                    f"the job's servers were separated, and step {step.number} continues another history than step {previous}. "
                     "When all servers meet, the longer history goes on, and the other one's newest weights are set aside."
                 )
                 self._seconds.clear()
                 self._told_steps = 0
                 view.curve = {number: value for number, value in view.curve.items() if number < step.number}
-            previous = step
+            previous = self._last_number = step.number
             self._seconds.append(record.summary["at"] / 1000)
             with self._lock:
                 if self._is_display_closed:

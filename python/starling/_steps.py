@@ -18,32 +18,30 @@ class StepRecord:
     notices: list[str]
 
 
-def records_of(job: str, listed: dict[str, Any]) -> list[StepRecord]:
-    """The steps of `job` in a response of the route `steps`."""
-    notices = listed.get("notices") or [[] for _ in listed["steps"]]
-    return [StepRecord(*parts) for parts in zip(listed["steps"], listed.get("flat_metrics", []), notices) if parts[0]["job"] == job]
+def steps_route(model: str, job: str, version: int) -> str:
+    """The route that lists the job's steps from the policy version `version` on, or all if that is no longer one of them."""
+    return f"/starling/v1/steps/{model}?job={job}&from={version}&flat=true"
+
+
+def records_of(listed: dict[str, Any]) -> list[StepRecord]:
+    """The steps in a response of `steps_route`."""
+    return [StepRecord(*parts) for parts in zip(listed["steps"], listed.get("flat_metrics", []), listed.get("notices", []))]
 
 
 @dataclasses.dataclass
 class StepReader:
-    """Gives each step once, with its number in the model's present history."""
+    """Gives each step once. After a change of branch, it gives the steps that replace others under the same numbers."""
 
-    last: Step = dataclasses.field(default_factory=lambda: Step(0, 0, 0.0, {}))
+    version: int = 0
+    """The policy version of the last step that was read."""
+    skipped: int = 0
+    """Steps up to this number are not given."""
     _versions: set[int] = dataclasses.field(default_factory=set)
-    # Records that no reachable server has must not cause a read of all steps at every poll.
-    _read_all_at: int = 0
 
-    def read(self, fetch: Callable[[int], list[StepRecord]], committed: int = 0) -> Iterator[tuple[Step, StepRecord]]:
-        """`fetch` returns the job's steps after a version, and the job is known to have `committed` steps."""
-        number, records = self.last.number, fetch(self.last.version)
-        # The steps of the branch that goes on may have lower versions than the last one that was read.
-        has_left_branch = records[0].summary["parent"] != self.last.version if records else number < committed != self._read_all_at
-        if number and has_left_branch:
-            number, records = 0, fetch(0)
-            self._read_all_at = committed
-        for record in records:
-            number += 1
-            self.last = step_of(number, record.summary, record.metrics)
-            if self.last.version not in self._versions:
-                self._versions.add(self.last.version)
-                yield self.last, record
+    def read(self, fetch: Callable[[int], list[StepRecord]]) -> Iterator[tuple[Step, StepRecord]]:
+        """`fetch` returns the records of `steps_route` for a version."""
+        for record in fetch(self.version):
+            self.version = record.summary["version"]
+            if self.version not in self._versions and record.summary["step"] > self.skipped:
+                self._versions.add(self.version)
+                yield step_of(record.summary, record.metrics), record

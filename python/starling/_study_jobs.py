@@ -14,7 +14,7 @@ from ._job import Job, listed_jobs
 from ._job_file import model_table
 from ._metrics import Evaluation, step_of
 from ._node import PATIENCE_S, Node
-from ._training import SOLVER_ARGUMENTS, attach, preview, train
+from ._training import SOLVER_ARGUMENTS, attach, preview, submit
 
 Prune = Callable[[Evaluation], bool]
 
@@ -94,15 +94,14 @@ class StudyJobs:
 
     def check(self, settings: Mapping[str, Any], base: Trial) -> None:
         """Raises the error that a submission would, and starts nothing."""
-        source = self._source if "path" in self._source else {**self._source, "name": self._source["name"].partition("@")[0]}
-        preview(**{**settings, "model": self.model(base) if base.job else source}, rows=0)
+        preview(**{**settings, "model": self.model(base) if base.job else self._source}, rows=0)
 
     def run(self, trial: Trial, settings: Mapping[str, Any], base: Trial, prune: Prune | None) -> Generator[None, None, None]:
         """Submits the trial's job or finds it again, and runs it to its end. It yields whenever another job may have a turn."""
         if found := self._find(trial):
             job = attach(found, **{key: settings[key] for key in settings.keys() & SOLVER_ARGUMENTS})
         else:
-            job = train(**{**settings, "model": self._copy(trial, base), "name": self.model(trial), "seed": trial.seed})
+            job = submit({**settings, "model": self._copy(trial, base), "name": self.model(trial), "seed": trial.seed}, "--own-settings")
         seen = 0
         with contextlib.closing(job._run(self._caller)) as steps:
             for step in steps:
@@ -120,10 +119,10 @@ class StudyJobs:
         if not (job := self._find(trial)):
             return
         job.stop()
-        entry, steps = job._entry(), job._steps_after(0)
+        entry, steps = job._entry(), [(record.summary, record.metrics) for record in job._records_from()]
         scores = [score for evaluation in entry["evaluations"] for score in evaluation["scores"].values()]
         trial.job, trial.metrics = job.id, steps[-1][1] if steps else {}
-        trial.rewards = [step_of(0, *step).reward for step in steps]
+        trial.rewards = [step_of(*step).reward for step in steps]
         trial.episodes = sum(summary["consumed"] for summary, _ in steps) + sum(it["samples"] + it["greedy_samples"] for it in scores)
         if scores:
             _record_score(trial, job.evaluations[-1], scores[-1])
@@ -144,7 +143,8 @@ class StudyJobs:
             return name
         if trial is base and ("path" in self._source or self._source.get("from") == "embedded"):
             return {**self._source, "name": name}
-        self._node.command("model", "copy", "--", self._source["name"] if trial is base else self.model(base), name)
+        source = "@".join(str(self._source[key]) for key in ("name", "version") if key in self._source)
+        self._node.command("model", "copy", "--", source if trial is base else self.model(base), name)
         return name
 
     def _find(self, trial: Trial) -> Job | None:
@@ -154,4 +154,4 @@ class StudyJobs:
             if all(entry["leader"] for entry in self._node.command("model", "list")["models"] if entry["model"] == name):
                 break
             time.sleep(0.2)
-        return next((Job(self._node, entry["job"], None) for entry in listed_jobs(self._node) if entry["name"] == name), None)
+        return next((Job(self._node, entry) for entry in listed_jobs(self._node) if entry["name"] == name), None)

@@ -1,4 +1,4 @@
-"""The package's functions: previewing and submitting a job, attaching to one of the mesh, and copying and dropping models."""
+"""The package's functions: previewing, submitting, resuming, evaluating and listing jobs, and copying and dropping models."""
 
 from __future__ import annotations
 
@@ -7,30 +7,29 @@ import dataclasses
 import json
 import os
 import tempfile
-import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 from ._agent import Environment
 from ._errors import EpisodeError, Error, notify
 from ._formulas import with_formulas
 from ._hardware import describe, install_engines, tell_fit
-from ._job import Job, how_to_go_on, listed_jobs
+from ._job import Job, entry_named, listed_jobs
 from ._job_file import JobFiles, TaskSet, as_json, model_table, teacher_table
 from ._loop import ARGUMENTS, TOOLS_NEED_REWARD, Loop
 from ._metrics import Evaluation, Step
 from ._node import Node
+from ._ownership import abandoned
 from ._rewards import RewardFunction
-from ._solver import Agent
+from ._solver import Agent, Solver
 from ._tool_use import EMPTY_PROMPT, EnvironmentFactory, Tools
-from .settings import Formula, JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
+from .settings import EvaluationSettings, Formula, JobSettings, Model, PreviewSettings, Source, TeacherSettings, TranscriptsSettings, Unpack
 
 __all__ = ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
-__all__ += ["attach", "copy_model", "drop_model", "install_engines", "preview", "resume", "train"]
+__all__ += ["attach", "copy_model", "drop_model", "evaluate", "install_engines", "jobs", "preview", "resume", "train"]
 
-# A node that has just started needs a moment to hear of the mesh's jobs.
-_JOB_KNOWN_WITHIN_S = 10
+_SOURCES = ("model", "tasks", "heldout", "transcripts", "teacher")
 TOOL_ARGUMENTS = ("tools", "environment_factory", "max_tool_calling_iterations", "tool_timeout")
 # The arguments of `train` and `attach` that say how this process runs episodes.
 SOLVER_ARGUMENTS = ARGUMENTS
@@ -52,7 +51,7 @@ def train(
     tasks: Source | Sequence[TaskSet] | None = None,
     heldout: Source | None = None,
     transcripts: Source | TranscriptsSettings | None = None,
-    teacher: Model | TeacherSettings | None = None,
+    teacher: Model | TeacherSettings | Literal[False] | None = None,
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
     reward_weights: Sequence[float] | None = None,
     agent: Agent | None = None,
@@ -70,6 +69,7 @@ def train(
     concurrency: int | None = None,
     episode_timeout: float | None = None,
     max_error_rate: float = 0,
+    change_functions: bool = False,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
     **keys: Unpack[JobSettings],
@@ -77,7 +77,8 @@ def train(
     """Submits a job and returns it. Its episodes run in this process while you iterate over it or call its `wait`.
 
     Args:
-        model: A name on the Hugging Face Hub or in the mesh, a directory, a GGUF file, or a job file's `model` as a dict.
+        model: The weights from which the job starts: a name on the Hugging Face Hub, a directory, a GGUF file, a model of the mesh,
+            a job's version such as `"sums@best"`, or a job file's `model` as a dict. If that model is busy, the job trains a copy.
         steps: The number of training steps; 0 only evaluates.
         tasks: Rows as dicts, a dataset's name on the Hub, another source that a job file accepts, or a list of `TaskSet`.
         heldout: Tasks that are evaluated before the first and after the last step, unless `evaluate` says otherwise.
@@ -106,81 +107,104 @@ def train(
         episode_timeout: The seconds after which an episode fails, not counting its waits for the model.
             With it, ordinary reward functions and tools do not run on the main thread.
         max_error_rate: The share of recent episodes, such as 0.05, that may fail before `EpisodeError` is raised.
+        change_functions: With `resume=True`, confirms that the functions may be others than the job's.
         data: The node's data directory. The default is `STARLING_DATA`, or else `~/.starling`.
         node_options: Options of `starling node run`, used if no node runs on `data`.
         keys: The job's other settings, such as `group_size=4` or `trainer={"lora": {"rank": 16}}`.
     """
-    loop = Loop(**_loop_arguments(locals()))
-    if "script" in keys:
+    return submit({name: value for name, value in locals().items() if name != "keys"} | keys)
+
+
+def submit(arguments: Mapping[str, Any], *options: str) -> Job:
+    """Submits a job with the `arguments` of `train` and further `options` of `job submit`."""
+    given = {name: value for name, value in arguments.items() if value is not None}
+    of_loop = _loop_arguments({name: value for name, value in given.items() if name != "max_error_rate" or value})
+    loop, resumes = Loop(**of_loop), bool(given.get("resume"))
+    model, tasks, heldout, transcripts, teacher = (given.pop(name, None) for name in _SOURCES)
+    data, node_options = given.pop("data", None), given.pop("node_options", ())
+    options += ("--beside", *(["--change-functions"] if given.pop("change_functions", False) else []))
+    if "script" in given:
         raise TypeError("script: expected none, as `train` writes this key of the job from its other arguments")
-    tool_use = loop.tool_use()
-    if tasks is None and callable(environment_factory):
+    inherits = resumes or (given["steps"] == 0 and "--own-settings" not in options)
+    if tasks is None and given["steps"] == 0 and transcripts is None:
+        tasks, heldout = heldout, None
+    elif tasks is None and callable(loop.environment_factory) and not inherits:
         tasks = [{"prompt": EMPTY_PROMPT}]
-    has_reward = loop.has_agent or reward not in (None, [], ()) or bool(tool_use and tool_use.rewarding_classes())
-    if tool_use and tasks is None:
+    tool_use = loop.tool_use()
+    has_reward = loop.has_agent or loop.reward not in (None, [], ()) or bool(tool_use and tool_use.rewarding_classes())
+    if tasks is None and transcripts is None and heldout is not None:
+        raise TypeError("heldout: expected `tasks` or `transcripts` beside it, got neither")
+    if not (inherits and tasks is None and transcripts is None):
+        _check_sources(tasks, transcripts, teacher or (True if resumes else None), tool_use is not None, has_reward)
+    if tasks is not None and not has_reward:
+        loop = dataclasses.replace(loop, reward=[])
+    solver = loop.solver(tool_use)
+    table = model_table(model)
+    settings = {name: value for name, value in given.items() if name not in ARGUMENTS}
+    settings["teacher"] = None if teacher is None else teacher_table(teacher, has_reward)
+    needs_prompt = not loop.has_agent and loop.environment_factory is None
+    checked: dict[str, Any] = {}
+
+    def tell_check(check: dict[str, Any]) -> None:
+        checked.update(check)
+        tell_fit(check["fit"], {"model": model, "trainer": given.get("trainer"), "node_options": node_options})
+        for warning in check.get("warnings", ()):
+            notify(warning)
+
+    script = loop.changes(of_loop) if inherits else loop.table()
+    with _job_files(table, tasks, heldout, transcripts, {**settings, "script": script}, needs_prompt) as files:
+        node = Node(data, node_options)
+        options += _make_way(node, table)
+        describe(node)
+        report = _run_on_job(node, ["submit", "--show-check", *options], files, needs_prompt, tell_check)
+    told = [*checked.get("warnings", ())]
+    if checked["fit"]["verdict"] == "too_large" and not checked["fit"]["other_servers"]:
+        told.append(report.get("capacity_warning"))
+    return _submitted(node, report, loop, solver, told, inherits=inherits)
+
+
+def _check_sources(tasks: object, transcripts: object, teacher: object, has_tools: bool, has_reward: bool) -> None:
+    if has_tools and tasks is None:
         raise TypeError("with `tools` or several environments, expected `tasks`, got none")
-    if tool_use and not has_reward and teacher is None:
+    if has_tools and not has_reward and teacher is None:
         raise TypeError(TOOLS_NEED_REWARD)
     if tasks is None and (transcripts is None or has_reward):
         raise TypeError("expected `tasks`, or `transcripts` without a reward, an agent or an environment")
     if tasks is not None and not has_reward and teacher is None:
         raise TypeError("expected `reward`, `agent`, `environment` or `teacher`, got none of them")
-    if tasks is not None and not has_reward:
-        loop = dataclasses.replace(loop, reward=[])
-    solver = None if tasks is None else loop.solver(tool_use)
-    table = model_table(model)
-    settings = {"steps": steps, "teacher": None if teacher is None else teacher_table(teacher, has_reward), **keys}
-    settings.update(loss=loss, advantage=advantage)
-    needs_prompt = not loop.has_agent and environment_factory is None
-    checked: dict[str, Any] = {}
 
-    def tell_check(check: dict[str, Any]) -> None:
-        checked.update(check)
-        tell_fit(check["fit"], {"model": model, "trainer": keys.get("trainer"), "node_options": node_options})
-        for warning in check.get("warnings", ()):
-            notify(warning)
 
-    with _job_files(table, tasks, heldout, transcripts, settings, loop, needs_prompt) as files:
-        node = Node(data, node_options)
-        _make_way(node, table)
-        describe(node)
-        report = _run_on_job(node, ["submit", "--show-check"], files, needs_prompt, tell_check)
-    told = [*checked.get("warnings", ())]
-    if checked["fit"]["verdict"] == "too_large" and not checked["fit"]["other_servers"]:
-        told.append(report.get("capacity_warning"))
+def _submitted(
+    node: Node, report: Mapping[str, Any], loop: Loop, solver: Solver | None, told: Collection[str] = (), *, inherits: bool
+) -> Job:
+    """The job that this process has just submitted. If it `inherits` values, the node has merged them with those of `loop`."""
     for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
         if remark not in told:
             notify(remark)
-    if "path" in table and not report["created"] and "resumes" not in report:
-        notify(f"the mesh already has {report['model']}, so the job continues from its weights there")
-    return Job(node, report["job"], solver, loop.policy())
+    entry = entry_named(node, report["submission"], report["model"])
+    if inherits and (remembered := loop.resuming(entry["script"], ())) != loop:
+        loop, solver = remembered, remembered.solver(remembered.tool_use())
+    job = Job(node, entry, solver, loop.policy())
+    job._ownership.take(has_submitted=True)
+    job._number = job._steps.skipped = report.get("resumes", {}).get("steps", 0)
+    return job
 
 
 def _loop_arguments(arguments: Mapping[str, Any]) -> dict[str, Any]:
     return {name: arguments[name] for name in ARGUMENTS if arguments.get(name, REMEMBERED) is not REMEMBERED}
 
 
-def _make_way(node: Node, table: Mapping[str, Any]) -> None:
-    """The new job would be queued behind one whose episodes nobody may be running, as after a Ctrl-C."""
-    model, open_jobs = table.get("name"), [job for job in listed_jobs(node) if job["end"] is None]
-    unfinished = [job for job in open_jobs if job["model"] == model]
-    if kept := [job for job in unfinished if not _is_replaceable(job)]:
-        job = next((job for job in unfinished if job.get("warm_start") == kept[0]["job"]), kept[0])
-        raise Error(f"model: job {job['name']} on {model} is not over. {how_to_go_on(node, job)}")
-    # Quantizing is one of the corrections, and gives the model another name.
-    unquantized = [job for job in open_jobs if f"{job['model']}-{table.get('quantize')}" == model]
-    if all(map(_is_replaceable, unquantized)):
-        unfinished += unquantized
-    warm_starts = {job.get("warm_start") for job in unfinished}
-    for job in unfinished:
-        if job["job"] not in warm_starts:
+def _make_way(node: Node, table: Mapping[str, Any]) -> tuple[str, ...]:
+    """Stops the scripts' jobs on this model that no server can start, and returns the options that name the abandoned jobs."""
+    listed, model = listed_jobs(node), table.get("name")
+    for job in listed:
+        # Quantizing is one of the corrections, and gives the model another name. A job file's job may wait for a larger server.
+        is_same_model = model in (job["model"], f"{job['model']}-{table.get('quantize')}")
+        if job["end"] is None and job.get("shortage") and job["script"] and is_same_model:
             node.command("job", "stop", job["job"])
             notify(f"this job replaces job {job['job'][:8]}, which no server could start")
-
-
-def _is_replaceable(job: Mapping[str, Any]) -> bool:
-    """A job from a job file may be meant to wait for a larger server."""
-    return bool(job.get("shortage") and job.get("script"))
+    ended = {submission for job in listed for submission in job["submissions"][: None if job["end"] else -1]}
+    return tuple(f"--abandoned={submission}" for submission in abandoned(node.data, ended))
 
 
 @dataclasses.dataclass(frozen=True, repr=False)
@@ -218,7 +242,8 @@ def preview(
         raise TypeError("expected `tasks` or `transcripts`, got neither")
     of_file = {key: value for key, value in keys.items() if key not in ("teacher", *SOLVER_ARGUMENTS)}
     needs_prompt = bool(keys.get("reward")) and factory is None
-    with _job_files(model_table(model), tasks, heldout, transcripts, {"steps": 1, **of_file}, loop, needs_prompt) as files:
+    settings = {"steps": 1, **of_file, "script": loop.table()}
+    with _job_files(model_table(model), tasks, heldout, transcripts, settings, needs_prompt) as files:
         command = ["preview", f"--rows={rows}"]
         if tool_use:
             schemas = files.job.with_name("tool-schemas.json")
@@ -261,12 +286,14 @@ def attach(
     concurrency: int | None = REMEMBERED,
     episode_timeout: float | None = REMEMBERED,
     max_error_rate: float = REMEMBERED,
+    change_functions: bool = False,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
 ) -> Job:
     """Returns the newest job with this name, id or id prefix. The other arguments mean what they mean in `train`.
 
-    The job remembers the plain values that `train` got, but you must pass its functions again; a warning names any that is missing.
+    The job remembers the plain values that `train` got, but you must pass its functions again. Others are refused, unless you
+    pass `change_functions=True`.
     Without functions, iterating only watches the episodes of other clients. `reward=[]` samples completions for a job that
     learns from its teacher only.
     """
@@ -275,22 +302,64 @@ def attach(
     if isinstance(job, Job):
         data, job = data or job._node.data, job.id
     node = Node(data, node_options)
-    deadline = time.monotonic() + _JOB_KNOWN_WITHIN_S
-    while True:
-        jobs = listed_jobs(node)
-        named = [entry for entry in jobs if entry["name"] == job]
-        found = named[-1:] or [entry for entry in jobs if entry["job"].startswith(job)]
-        if len(found) == 1:
-            if script := found[0].get("script"):
-                loop = loop.resuming(script, set(given))
-            solver = loop.solver(loop.tool_use())
-            if solver is not None and found[0]["end"] is None:
-                describe(node)
-            return Job(node, found[0]["job"], solver, loop.policy())
-        if found or time.monotonic() > deadline:
-            known = ", ".join(f"{entry['name']} ({entry['job'][:8]})" for entry in jobs[-10:]) or "none"
-            raise Error(f"job: expected the name or id of one job on {node.data}, got {job!r}; the newest jobs are: {known}")
-        time.sleep(0.2)
+    entry = entry_named(node, job)
+    if entry["script"]:
+        if not change_functions:
+            loop.check_functions(entry["name"], entry["script"])
+        loop = loop.resuming(entry["script"], given)
+    solver = loop.solver(loop.tool_use())
+    attached = Job(node, entry, solver, loop.policy())
+    if solver is not None and entry["end"] is None:
+        describe(node)
+        attached._ownership.take()
+    return attached
+
+
+def jobs(*, data: str | os.PathLike[str] | None = None, node_options: Sequence[str] = ()) -> list[Job]:
+    """Returns the mesh's jobs, the oldest first. Evaluations are left out. To run a job's episodes, pass it to `attach` or `resume`."""
+    node = Node(data, node_options)
+    return [Job(node, entry) for entry in listed_jobs(node) if entry["of"] > 0]
+
+
+def evaluate(
+    model: Model | Job,
+    *,
+    version: int | str | None = None,
+    tasks: Source | Sequence[TaskSet] | None = None,
+    samples: int | None = None,
+    greedy: int | None = None,
+    data: str | os.PathLike[str] | None = None,
+    node_options: Sequence[str] = (),
+    **keys: Unpack[EvaluationSettings],
+) -> Evaluation:
+    """Scores a version under the settings that trained it. This changes neither its job nor what its model serves.
+
+    Args:
+        model: A job, or what `train` takes, such as `"sums@best"`.
+        version: A step's number, `"best"`, `"peak"` or a pin's name. The default is the newest.
+        tasks: The default is the job's held-out tasks.
+        samples: The number of sampled episodes. Without this and `greedy`, both are as in the job.
+        greedy: The number of episodes at temperature 0.
+        keys: The functions, such as `reward`, and the settings that differ from the job's, as for `train`.
+    """
+    if isinstance(model, Job):
+        data, model = data or model._node.data, {"name": model.id, "from": "mesh"}
+    table = {**model_table(model), **({} if version is None else {"version": version})}
+    sizes = {name: size for name, size in {"samples": samples, "greedy": greedy}.items() if size is not None}
+    settings = {**(keys.get("evaluate") or {}), **sizes}
+    arguments = {"name": "evaluation", **keys, "model": table, "steps": 0, "tasks": tasks, "evaluate": settings}
+    job = submit({**arguments, "data": data, "node_options": node_options})
+    try:
+        entry = job._entry(evaluations=False)
+        if job._solver is None and entry["group_size"] is not None:
+            raise TypeError("expected `reward`, `agent` or `environment`, got none; `starling job evaluate` uses the clients' agents")
+        scores = job.wait().evaluations
+    finally:
+        # Nobody else waits for the scores.
+        job.stop()
+    if not scores:
+        raise Error(f"the evaluation {job.id[:8]} was stopped before its end")
+    return scores[0]
 
 
 def resume(
@@ -299,33 +368,41 @@ def resume(
     steps: int | None = None,
     fork: str | None = None,
     version: int | str | None = None,
+    change_functions: bool = False,
     data: str | os.PathLike[str] | None = None,
     node_options: Sequence[str] = (),
     **keys: Any,
 ) -> Job:
-    """Submits a job that goes on with the tasks, settings, adapters and optimizer state of `job`, and returns it.
+    """Goes on with `job`, with its tasks, settings, adapters and optimizer state, and returns it. Iterating yields the new steps.
 
     Args:
-        job: A job, or its name, id or id prefix. Without `fork`, it is stopped if it still runs.
+        job: A job, or its name, id or id prefix. If it still runs, it is stopped first, unless a new job begins from it.
         steps: The number of further steps. The default is the rest of the job's steps.
-        fork: The name of a new model that trains in place of the job's own.
-        version: With `fork`, an earlier version to go back to: a number, a pin's name, `"best"` or `"peak"`.
+        fork: The name of a new model on which a new job trains beside this one.
+        version: An earlier version from which a new job begins: a step's number, `"best"`, `"peak"` or a pin's name.
+        change_functions: Confirms that the functions may be others than the job's.
         keys: The job's functions, such as `reward`, as for `attach`, and the settings that change, as for `train`.
     """
+    if source := next((name for name in ("model", "tasks", "heldout", "transcripts") if name in keys), None):
+        raise TypeError(f"{source}: expected none; to resume with other tasks, call `train` with them and `resume=True`")
     of_loop = _loop_arguments(keys)
     # A mistake in these arguments must not stop the running job.
     loop = Loop(**of_loop)
+    solver = loop.solver(loop.tool_use())
+    if isinstance(job, Job):
+        data, job = data or job._node.data, job.id
+    node = Node(data, node_options)
+    entry = entry_named(node, job)
     changes = with_formulas({key: value for key, value in keys.items() if key not in ARGUMENTS and value is not None})
+    if entry["script"] or solver is not None:
+        changes["script"] = loop.changes(of_loop)
     options = [f"--set={key}={as_json(value, key)}" for key, value in changes.items()]
     options += [f"--{name}={value}" for name, value in {"steps": steps, "fork": fork, "from": version}.items() if value is not None]
-    earlier = attach(job, data=data, node_options=node_options)
-    if (script := earlier._entry().get("script")) and loop.table()["functions"]:
-        # The new job remembers what this call changes.
-        options.append(f"--set=script={as_json(loop.resuming(script, set(of_loop)).table(), 'script')}")
-    report = earlier._node.command("job", "resume", earlier.id, *options)
-    for remark in [*report.get("notes", ()), *report.get("warnings", ())]:
-        notify(remark)
-    return attach(report["job"], data=earlier._node.data, **of_loop)
+    options += [*(["--change-functions"] if change_functions else []), *_make_way(node, {})]
+    if solver is not None:
+        describe(node)
+    report = node.command("job", "resume", entry["job"], *options)
+    return _submitted(node, report, loop, solver, inherits="script" in changes)
 
 
 def copy_model(model: str, name: str, *, data: str | os.PathLike[str] | None = None, node_options: Sequence[str] = ()) -> str:
@@ -335,8 +412,9 @@ def copy_model(model: str, name: str, *, data: str | os.PathLike[str] | None = N
 
 
 def drop_model(name: str, *, data: str | os.PathLike[str] | None = None, node_options: Sequence[str] = ()) -> None:
-    """Stops the model's jobs and deletes its weights, pinned ones too. Its name cannot be used again."""
-    Node(data, node_options).command("model", "drop", "--", name)
+    """Stops the model's jobs and deletes its episodes and weights, pinned ones too. Its source gets a numbered name from then on."""
+    seconds = Node(data, node_options).command("model", "drop", "--", name)["space_freed_within_s"]
+    notify(f"{name} is dropped. Running nodes free its disk space within {seconds} s; on a stopped node, `starling store gc` does.")
 
 
 @contextlib.contextmanager
@@ -346,13 +424,12 @@ def _job_files(
     heldout: Source | None,
     transcripts: Source | TranscriptsSettings | None,
     settings: dict[str, Any],
-    loop: Loop,
     needs_prompt: bool,
 ) -> Iterator[JobFiles]:
     """Writes the job and its rows to temporary files."""
     with tempfile.TemporaryDirectory(prefix="starling-") as folder:
         files = JobFiles(Path(folder))
-        job = {"name": model.get("name"), "model": model, **with_formulas(settings), "script": loop.table()}
+        job = {"model": model, **with_formulas(settings)}
         if transcripts is not None:
             job["transcripts"] = files.transcripts_table(transcripts, heldout if tasks is None else None)
         if tasks is not None:

@@ -47,8 +47,10 @@ class ModelSettings(_ModelOrigin, total=False):
 
     name: str
     """The model's name in the mesh. The default follows from `path`."""
+    version: Union[int, str]
+    """A step, `"best"`, `"peak"` or a pin of the model or the job that `name` means."""
     path: Path
-    """A Hugging Face directory, a GGUF file or a name on the Hub, which is imported unless the mesh has the model."""
+    """A Hugging Face directory, a GGUF file or a name on the Hub. Every job that names it starts from these weights."""
     adapter: Path
     """A PEFT adapter that is merged into the model when it is imported."""
     quantize: Literal["int4"]
@@ -417,6 +419,8 @@ class _CommonSettings(TypedDict, total=False):
     """Additional reward functions."""
     reward_weight: float
     """The weight of the agent's own reward beside the judges' scores."""
+    clients: Literal["own", "any"]
+    """With `"any"`, clients' own agents and bundles that were deployed earlier run the job's episodes too."""
     strangers: Literal["off", "checked", "trusted"]
     """Whether the job uses work from untrusted nodes."""
     share_gated_weights: bool
@@ -441,7 +445,7 @@ class JobSettings(_CommonSettings, total=False):
     roles: Mapping[str, RoleSettings]
     """Other models that agents may call, by the names under which they call them."""
     resume: bool
-    """Whether the job takes over the optimizer state, the adapters and the unnamed settings of the model's last job."""
+    """Resumes the job with this `name`, or else the model's current one. Settings that you leave out keep their values."""
 
 
 class _EpisodeArguments(TypedDict, total=False):
@@ -469,6 +473,12 @@ class PreviewSettings(JobSettings, _EpisodeArguments, total=False):
     """The arguments of `train` that `preview` takes without naming them."""
 
     steps: int
+
+
+class EvaluationSettings(JobSettings, _EpisodeArguments, total=False):
+    """The arguments of `train` that `evaluate` takes without naming them."""
+
+    transcripts: Union[Source, TranscriptsSettings]
 
 
 class StudySettings(_CommonSettings, _EpisodeArguments, total=False):

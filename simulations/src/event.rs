@@ -83,6 +83,8 @@ pub enum Event {
         /// Whether this node is one of them, and its disk lacks the weights.
         #[serde(skip)]
         lacks_weights: bool,
+        /// Whether the version trains nothing, and gives a new run its first weights.
+        is_restart: bool,
         /// Rollouts that the step consumed.
         consumed: Vec<RolloutId>,
         /// Progress in the job's task sets, as the step states it.
@@ -132,6 +134,7 @@ pub enum Event {
     Sealed {
         node: NodeIx,
         rollout: RolloutId,
+        episode: EpisodeId,
         model: ModelName,
         /// The oldest version that sampled a trained token; `None` if no token trains.
         oldest: Option<PolicyVersion>,

@@ -5,6 +5,7 @@ mod leadership;
 mod library;
 mod pool;
 mod regressions;
+mod restarts;
 mod speed_up;
 mod strangers;
 

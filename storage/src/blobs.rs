@@ -3,6 +3,7 @@
 
 use crate::error::StoreError;
 use crate::files;
+use crate::named;
 use crate::schema::{hash_at_end, successor};
 use crate::store::{Batch, Durability, Family, KeyValue, Store};
 use starling_protocol::Hash;
@@ -62,6 +63,22 @@ pub fn has_blob(store: &dyn Store, hash: Hash) -> Result<bool, StoreError> {
 
 fn is_in_database(store: &dyn Store, hash: Hash) -> Result<bool, StoreError> {
     Ok(store.get(Family::BlobIndex, &hash.0)?.is_some())
+}
+
+/// Whether the database has the first chunk of a byte string.
+///
+/// # Errors
+/// As [`Store::get`].
+pub fn begins_in_database(store: &dyn Store, part: &Manifest) -> Result<bool, StoreError> {
+    part.chunks.first().map_or(Ok(false), |chunk| is_in_database(store, *chunk))
+}
+
+/// The length of a blob that is in the database, by the index.
+///
+/// # Errors
+/// As [`Store::get`].
+pub fn len_in_database(store: &dyn Store, hash: Hash) -> Result<Option<u64>, StoreError> {
+    Ok(store.get(Family::BlobIndex, &hash.0)?.and_then(|value| value.try_into().ok()).map(u64::from_be_bytes))
 }
 
 /// Hashes and lengths of the blobs in the database, by the index: ascending, at most `limit`, after `after`.
@@ -170,6 +187,7 @@ pub fn delete_blobs(store: &dyn Store, hashes: impl IntoIterator<Item = Hash>) -
 
 /// Adds a blob and its index row; tells whether the blob was not here.
 fn add_blob(store: &dyn Store, batch: &mut Batch, hash: Hash, bytes: &[u8]) -> Result<bool, StoreError> {
+    named::forget(store, batch, hash)?;
     let new = put_if_new(store, batch, Family::Blobs, hash, bytes)?;
     if new || !is_in_database(store, hash)? {
         batch.put(Family::BlobIndex, hash.0, (bytes.len() as u64).to_be_bytes());

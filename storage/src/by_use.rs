@@ -2,10 +2,11 @@
 //! does not grow with the job's age.
 //!
 //! A key in `Meta` has the job, the [`RolloutUse`] and the rollout. The rollout's row in `RolloutsByJob` has the use as
-//! its value, which is empty if release 0.5.0 or a repair wrote the row.
+//! its value, which is empty if release 0.5.0 or a repair wrote the row. A rollout of the [history] has no use.
 
 use crate::consumed::is_consumed;
 use crate::error::StoreError;
+use crate::history;
 use crate::rollouts::get_rollout;
 use crate::schema::{hash_at_end, job_rollout_key, prefix_end, split_job_rollout_key, successor};
 use crate::store::{Batch, Durability, Family, Store};
@@ -80,10 +81,12 @@ pub(crate) fn put_rows(batch: &mut Batch, job: JobId, id: RolloutId, envelope: &
     }
 }
 
-/// Adds the deletion of these rows to `batch`.
+/// Adds the deletion of these rows, or of those in the history, to `batch`.
 pub(crate) fn delete_rows(store: &dyn Store, batch: &mut Batch, job: JobId, id: RolloutId) -> Result<(), StoreError> {
-    if let Some(used_for) = use_of(store, job, id)? {
-        batch.delete(Family::Meta, used_for.key(job, id));
+    let row = store.get(Family::RolloutsByJob, &job_rollout_key(job, id))?.unwrap_or_default();
+    let by_use = RolloutUse::from_bytes(&row).map(|used_for| used_for.key(job, id));
+    if let Some(key) = by_use.or_else(|| history::key_of_row(job, id, &row)) {
+        batch.delete(Family::Meta, key);
     }
     batch.delete(Family::RolloutsByJob, job_rollout_key(job, id));
     Ok(())

@@ -19,6 +19,7 @@ pub use writer::FilesWriter;
 
 use crate::blobs;
 use crate::error::StoreError;
+use crate::named;
 use crate::schema::corrupt_file_key;
 use crate::schema::{
     FILE_PREFIX, PARTIAL_FILE_SUFFIX, file_chunk_prefix, file_key, hash_at_end, prefix_end, successor,
@@ -196,6 +197,7 @@ pub fn mark_files_with(store: &dyn Store, chunk: Hash) -> Result<Vec<Manifest>, 
 fn publish(store: &dyn Store, from: &str, manifest: &Manifest) -> Result<(), StoreError> {
     store.change_file(FileOp::Rename { from, to: &manifest.hash.to_string() })?;
     let mut batch = Batch::new();
+    named::forget(store, &mut batch, manifest.hash)?;
     batch.put(Family::Meta, file_key(manifest.hash), stored::encode(manifest));
     batch.delete(Family::Meta, corrupt_file_key(manifest.hash));
     for (i, chunk) in manifest.chunks.iter().enumerate() {

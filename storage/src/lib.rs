@@ -11,8 +11,10 @@
 //! | [`blobs`] | chunks of small files and task sets | blake3 of the bytes |
 //! | [`files`] | weights and other large values, as files beside the database | blake3 of the bytes |
 //! | [`optimizer_states`] | the optimizer states that a log has named | model, version |
+//! | [`named`] | the files and chunks that models' states have named | hash |
 //! | [`rollouts`] | sealed envelopes, indexed by job | blake3 of the envelope |
 //! | [`strangers`] | the same for strangers' episodes, each with a share | |
+//! | [`history`] | old rollouts, which a quota governs | time, job, rollout |
 //! | [`images`] | the references of rollouts to their images, which are blobs | image, job, rollout |
 //! | [`consumed`] | the step that consumed each rollout | rollout id |
 //! | [`acknowledged`] | rollouts that this gateway acknowledged | rollout id |
@@ -40,10 +42,12 @@ mod file_dir;
 pub mod files;
 pub mod fsck;
 pub mod given_up;
+pub mod history;
 pub mod images;
 mod layer;
 mod mapped;
 pub mod memory;
+pub mod named;
 pub mod optimizer_states;
 pub mod quarantine;
 pub mod raft_log;
@@ -57,6 +61,7 @@ pub mod steps;
 pub mod store;
 pub mod store_id;
 pub mod strangers;
+pub mod unreclaimed;
 
 pub use acknowledged::Acknowledged;
 pub use audit::{AuditReport, audit};

@@ -332,6 +332,25 @@ impl RocksStore {
         self.db.write_opt(rocks_batch, write_options).map_err(|e| self.write_error("write", e))
     }
 
+    /// The share of a family's blob files, oldest first, whose values fit into half of the free disk space. A compaction
+    /// deletes the files only once it has copied all of them.
+    fn movable_share(&self, family: Family) -> f64 {
+        let read = |name: &str| self.db.property_int_value_cf(self.family(family), name).ok().flatten().unwrap_or(0);
+        let live = read("rocksdb.live-blob-file-size").saturating_sub(read("rocksdb.live-blob-file-garbage-size"));
+        share_that_fits(live, read("rocksdb.num-blob-files"), disk::free_bytes(&self.path).unwrap_or(u64::MAX) / 2)
+    }
+
+    /// Drops the deleted keys of a family, and copies the values of this share of its blob files, oldest first.
+    fn compact(&self, family: Family, share: f64) -> Result<(), StoreError> {
+        let cf = self.family(family);
+        let set = |cutoff: &str| self.db.set_options_cf(cf, &[("blob_garbage_collection_age_cutoff", cutoff)]);
+        set(&share.to_string()).map_err(|e| self.write_error("reclaim", e))?;
+        let mut options = CompactOptions::default();
+        options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
+        self.db.compact_range_cf_opt(cf, None::<&[u8]>, None::<&[u8]>, &options);
+        set(BLOB_GC_AGE_CUTOFF).map_err(|e| self.write_error("reclaim", e))
+    }
+
     /// The store's size on disk, at most [`MEASURED_FOR`] old.
     fn used_bytes(&self) -> Result<u64, StoreError> {
         let mut used = self.used.lock();
@@ -340,6 +359,16 @@ impl RocksStore {
         }
         Ok(used.bytes)
     }
+}
+
+/// The share of `files` blob files, with `live_bytes` in all, that can be copied into `room_bytes`: at least one file.
+fn share_that_fits(live_bytes: u64, files: u64, room_bytes: u64) -> f64 {
+    if live_bytes <= room_bytes {
+        return 1.0;
+    }
+    let count = |files: u64| f64::from(u32::try_from(files.max(1)).unwrap_or(u32::MAX));
+    // RocksDB rounds the number of files down.
+    ((count(room_bytes / BLOB_FILE_BYTES) + 0.5) / count(files)).min(1.0)
 }
 
 /// Whether there is a store at `path`, all of whose families are known.
@@ -581,13 +610,11 @@ impl Store for RocksStore {
         // Deleted values in the log's write buffers are no files yet, and would bring the log with them.
         self.flush()?;
         for family in Family::ALL.into_iter().filter(|f| f.is_bulk()) {
-            let cf = self.family(family);
-            let set = |cutoff| self.db.set_options_cf(cf, &[("blob_garbage_collection_age_cutoff", cutoff)]);
-            set("1.0").map_err(|e| self.write_error("reclaim", e))?;
-            let mut options = CompactOptions::default();
-            options.set_bottommost_level_compaction(BottommostLevelCompaction::Force);
-            self.db.compact_range_cf_opt(cf, None::<&[u8]>, None::<&[u8]>, &options);
-            set(BLOB_GC_AGE_CUTOFF).map_err(|e| self.write_error("reclaim", e))?;
+            // Files whose values are all deleted go without a copy, which makes room for the others.
+            if self.movable_share(family) < 1.0 {
+                self.compact(family, 0.0)?;
+            }
+            self.compact(family, self.movable_share(family))?;
         }
         self.used.lock().measured = None;
         Ok(())
@@ -608,6 +635,19 @@ impl Store for RocksStore {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_reclaim_copies_no_more_than_the_disk_has_room_for() {
+        let files_of =
+            |room_files: u64| share_that_fits(100 * BLOB_FILE_BYTES, 100, room_files * BLOB_FILE_BYTES) * 100.0;
+        assert_eq!([0, 7, 100].map(|room| files_of(room).floor().to_string()), ["1", "7", "100"]);
+        let folder = tempfile::tempdir().unwrap();
+        let store = RocksStore::open(folder.path(), &RocksOptions::default()).unwrap();
+        for name in ["live-blob-file-size", "live-blob-file-garbage-size", "num-blob-files"] {
+            let value = store.db.property_int_value_cf(store.family(Family::Blobs), &format!("rocksdb.{name}"));
+            assert_eq!(value.unwrap(), Some(0), "{name}");
+        }
+    }
 
     #[test]
     fn tables_that_wait_to_be_merged_slow_down_no_write() {

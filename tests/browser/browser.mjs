@@ -63,14 +63,13 @@ export async function eventually(check, limitMs = 5000) {
 
 /** `PAGE_FILES`, the folder `web` of the sources, stands in for the binary's files: no build after each change. */
 async function fresh(route) {
-  const name = new URL(route.request().url()).pathname.replace(/^\/dashboard\/?/, "") || "index.html";
+  const name = new URL(route.request().url()).pathname.replace("/dashboard/", "");
   await route.fulfill({
     path: `${process.env.PAGE_FILES}/${name}`,
     headers: { "content-security-policy": "default-src 'self'", "content-type": TYPES[name.split(".").pop()] },
   });
 }
 const TYPES = {
-  html: "text/html; charset=utf-8",
   js: "text/javascript; charset=utf-8",
   css: "text/css; charset=utf-8",
   svg: "image/svg+xml",
@@ -92,7 +91,7 @@ export async function browser() {
       context.setDefaultTimeout(20_000 * PATIENCE);
       if (!IS_TIMED) await context.addInitScript(delayDetails, DETAILS_DELAY_MS);
       const page = await context.newPage();
-      if (process.env.PAGE_FILES) await context.route(/\/dashboard(\/.*\.(js|css|svg))?$/, fresh);
+      if (process.env.PAGE_FILES) await context.route(/\/dashboard\/.*\.(js|css|svg)$/, fresh);
       const faults = [];
       const isExpected = (text) => expected.some((part) => text.includes(part));
       page.on("pageerror", (error) => faults.push(error.stack));

@@ -81,7 +81,7 @@ for (const [node, link] of Object.entries(links)) {
     },
     async [`${node}: evaluations and untrained episodes are listed`]() {
       await timed(`${node}: an evaluation`, async () => {
-        await page.getByRole("combobox", { name: "Use" }).selectOption("evaluation at the end");
+        await page.getByRole("combobox", { name: "Use" }).selectOption(`evaluation after step ${steps}`);
         await found(1, evaluated);
       });
       const lists = await fromServers(`rollouts?job=${untrained}&limit=20000`);

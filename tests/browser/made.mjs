@@ -17,7 +17,8 @@ function through({ source, args }) {
     const path = String(url).split("/dashboard/")[1];
     if (path.startsWith("data/") && init.method !== "POST") {
       const answer = await real(url, init);
-      return new Response(JSON.stringify(change(path.slice(5), await answer.json(), args)), { status: answer.status });
+      const changed = change(path.slice(5), await answer.json(), args);
+      return new Response(JSON.stringify(changed), { status: changed.error ? answer.status : 200 });
     }
     if (path.startsWith("tokens/")) {
       const answer = await (await real(url, init)).json();
@@ -41,7 +42,7 @@ function through({ source, args }) {
 /** Adds the markup to every text and every name that nodes did not make up themselves. */
 const WITH_MARKUP = `
   const own = new Set(["id", "job", "model", "node", "leader", "tone", "reason", "standing", "role", "purpose", "phase",
-    "finish", "bundle", "peer", "line", "intake", "end", "by", "gateway", "episode", "self", "level", "set", "group"]);
+    "finish", "bundle", "peer", "line", "intake", "end", "by", "gateway", "episode", "self", "level", "set", "group", "submissions"]);
   const named = new Set(["reward", "scores", "metrics", "judges", "fork_causes", "aborted"]);
   const mark = (value, key) => {
     if (typeof value === "string") return own.has(key) && !(key === "id" && value.length < 32) ? value : value + args;
@@ -69,21 +70,27 @@ const MANY = `
     n.record.node = id(i) + n.record.node.slice(8);
     return n;
   });
-  if (answer.jobs && path.startsWith("jobs")) answer.jobs = many(answer.jobs, (j, i) => ({ ...j, job: id(i) + j.job.slice(8), name: "job-" + i }));
+  if (answer.jobs && path.startsWith("jobs")) answer.jobs = many(answer.jobs, (j, i) => {
+    const job = id(i) + j.job.slice(8);
+    return { ...j, job, submissions: [job], name: "job-" + i };
+  });
   if (answer.members) answer.members = many(answer.members, (m, i) => id(i) + m.slice(8));
   return answer;
 `;
 
-/** Ten jobs of four steps, each with its number as its reward. Job 9 resumes job 1, and the others fork job 0 after step 2. */
+/** Ten jobs of four steps, each with its number as its reward. Job 9 forks a resume of job 1, and the others job 0 after step 2. */
 const FORKS = `
   const id = (i) => String(i).repeat(32);
-  const ten = [...Array(10).keys()];
-  if (path.startsWith("jobs")) answer.jobs = ten.map((i) => {
-    const resumes = i === 0 ? null : i === 9 ? { job: id(1), steps: 6 } : { job: id(0), steps: 2 };
-    return { ...answer.jobs[0], job: id(i), name: "job-" + i, steps: 4, submitted: i, end: "finished", resumes };
-  });
-  if (path.startsWith("steps")) answer.steps = ten.flatMap((i) =>
-    answer.steps.slice(0, 4).map((step) => ({ ...step, job: id(i), metrics: { ...step.metrics, reward: { sums: i } } })));
+  const first = (i) => (i === 0 ? 0 : i === 9 ? 6 : 2);
+  if (path.startsWith("jobs")) answer.jobs = [...Array(10).keys()].map((i) => ({
+    ...answer.jobs[0], job: id(i), submissions: i === 1 ? [id(1), id("a")] : [id(i)], name: "job-" + i, submitted: i,
+    end: "finished", first_step: first(i), steps: first(i) + 4, resumes: i === 0 ? null : { job: id(i === 9 ? "a" : 0), steps: first(i) },
+  }));
+  if (path.startsWith("steps")) {
+    const i = Number(path.at(-1));
+    const metrics = { reward: { sums: i } };
+    return { steps: [1, 2, 3, 4].map((n) => ({ job: id(i), step: first(i) + n, version: 10 * i + n, metrics })) };
+  }
   return answer;
 `;
 
@@ -115,7 +122,7 @@ await run({
     const { page, faults, context } = await chromium.open({ link: FACTS.third });
     const source = `
       for (const turn of answer.rollout?.turns ?? []) turn.finish = "length";
-      if (Array.isArray(answer.steps)) answer.steps = answer.steps.filter((step) => step.version <= 2);
+      if (Array.isArray(answer.steps)) answer.steps = answer.steps.filter((step) => step.step <= 2);
       return answer;`;
     await context.addInitScript(through, { source, args: null });
     await page.goto(FACTS.third);
@@ -128,7 +135,7 @@ await run({
     ensure(!faults.length, faults);
     await context.close();
   },
-  async "a chart compares eight jobs, and a resumed fork continues both its ancestors"() {
+  async "a chart compares eight jobs, and a fork's fork continues both its ancestors"() {
     const { page, faults, context } = await chromium.open({ expected: ["404"] });
     await context.addInitScript(through, { source: FORKS, args: null });
     await page.goto(FACTS.fourth);

@@ -63,7 +63,7 @@ for step in starling.attach(job.id, environment=babyai.Room, data=FOLDER / "clie
         leader.wait()
         leader = start("leader", "node", "run", *SERVER)
 
-steps = [summary for summary, _ in job._steps_after(0)]
+steps = [record.summary for record in job._records_from()]
 (FOLDER / "steps.json").write_text(json.dumps(steps))
 given = [tokens for step in steps for tokens in step["metrics"]["volunteers"].values()]
 trained = sum(tokens["trained"] for tokens in given)

@@ -64,7 +64,7 @@ class Environments(Case):
 
         closed = []
         job = self.train(tasks=[{"top": 3}], environment=Stairs, sampling=ROOMY)
-        (step,) = starling.attach(job, environment=Closing)
+        (step,) = starling.attach(job, environment=Closing, change_functions=True)
         self.assertEqual((step.reward, step.ends, closed), (6, {"done": 4}, [["4"]] * 4))
         tags = ["turn_reward/1", "turn_reward/2", "turn_reward/3", "metrics/height", "train/timelines"]
         self.assertEqual([step.metrics[tag] for tag in tags], [1, 2, 3, 3, 4])
@@ -156,7 +156,7 @@ class Environments(Case):
             ({"step": lambda self, _: ("at", 1, True, {})}, "step: expected it to return .*terminated, truncated"),
         ]:
             with self.assertRaisesRegex(starling.EpisodeError, message):
-                starling.attach(job, environment=type("Faulty", (Stairs,), members), concurrency=1).wait()
+                starling.attach(job, environment=type("Faulty", (Stairs,), members), concurrency=1, change_functions=True).wait()
 
 
 class Ends(Case):
@@ -282,7 +282,8 @@ starling.run(environment=Fails)
             options = ["--role", "server,client", "--device", "cpu", "--no-port-mapping", "--slots", "2"]
             options += ["--agent", shlex.join([sys.executable, "agent.py"]), "--agent-dir", str(folder), "--agent-mode", mode]
             keys = {"steps": 0, "sampling": ROOMY, "episode": {"limit_reward": -5}, "evaluate": {"at_start": True, "samples": 6}}
-            job = self.train(tasks=rows, heldout=rows, agent=len, data=self.out / f"{mode}-node", node_options=options, **keys)
+            keys.update(clients="any", data=self.out / f"{mode}-node", node_options=options)
+            job = self.train(tasks=rows, heldout=rows, agent=len, **keys)
             (score,) = starling.attach(job).wait().evaluations
             self.assertEqual((score.reward, score.ends), (-3, {"max_turns": 2, "context": 2, "error": 2}), mode)
 

@@ -113,7 +113,7 @@ class Coin(Case):
 
     def submit(self, node, **keys):
         """A job whose episodes only the nodes' agents run."""
-        return starling.attach(self.train(agent=len, data=node.data, node_options=(), **keys))
+        return starling.attach(self.train(agent=len, clients="any", data=node.data, node_options=(), **keys))
 
     def assert_suspension_lowers_no_score(self, seconds):
         keys = {"steps": 0, "episode": {"time_limit_s": 4}, "evaluate": {"at_start": True, "samples": 4}}

@@ -200,15 +200,14 @@ class Attaching(Case):
         schema = {"type": "json_schema", "json_schema": {"name": "n", "schema": {"const": None}}}
         values = {"reward_weights": [2, 0.5], "max_tool_calling_iterations": 1, "chat_template_kwargs": {**OFF, "mood": None}, "min_p": 0.1}
         job = self.train(model=model, tasks=TASKS, tools=[look], reward=[constant, other], **values, **node)
-        with self.assertRaisesRegex(starling.Error, r"attach\('\w{8}', data=.*, reward=\[constant, other\], tools=\[look\]\), or"):
-            self.train(model=model, tasks=TASKS, reward=constant, **node)
         job._node.restart()
 
         starling.attach(job)
-        starling.attach(job, reward=[constant, other], tools=[])
+        with self.assertRaisesRegex(starling.Error, r"reward=\[constant, other\], tools=\[look\], got reward=\[constant, other\]"):
+            starling.attach(job, reward=[constant, other])
         self.assertNotIn("WARNING", self.told.getvalue())
-        starling.attach(job, reward=constant, generation_kwargs={"response_format": schema}, chat_template_kwargs=None)
-        self.assert_told(r"WARNING: the job was started with tools=\[look\], and `attach` got no `tools`")
+        changes = {"generation_kwargs": {"response_format": schema}, "chat_template_kwargs": None}
+        starling.attach(job, reward=constant, change_functions=True, **changes)
         self.assert_told(r"WARNING: the job's reward_weights=\[2.0, 0.5\] are for other")
         self.assert_told("started with chat_template_kwargs={'enable_thinking': False, 'mood': None}, and goes on with None")
 
@@ -289,8 +288,9 @@ class Hardware(Case):
         for model in ("org/large", {"name": "mine", "path": "org/large"}):
             pasted = _job_file.model_table(eval(f"dict({_hardware._as_arguments(fix, {'model': model})})")["model"])
             job = {"job": "a1", "model": _job_file.model_table(model)["name"], "end": None, "submitted": 1, "script": {"functions": {}}}
+            job["submissions"] = ["a1"]
             for shortage, calls in [({"problem": "too large"}, [mock.call("job", "stop", "a1")]), (None, [])]:
-                node = mock.Mock(**{"insist.return_value": {"jobs": [{**job, "shortage": shortage}]}})
+                node = mock.Mock(data=self.out, **{"insist.return_value": {"jobs": [{**job, "shortage": shortage}]}})
                 _training._make_way(node, pasted)
                 self.assertEqual(node.command.mock_calls, calls)
 

@@ -125,10 +125,10 @@ class Training(Case):
             with self.subTest(cause):
                 job = self.train(tasks=ROWS, reward=first_of_group, **keys)
                 self.assertRaisesRegex(starling.Error, f"has failed, because .*{cause}", job.wait)
-                self.assertEqual(job._steps_after(0), [])
+                self.assertEqual(job._records_from(), [])
         self.assert_told(r"in a trial, line `weight` .* would end the job")
         (step,) = self.train(tasks=ROWS, reward=first_of_group, advantage=lambda metric: metric("first_of_group") - metric("speed", 0.25))
-        self.assertEqual(step.version, 1)
+        self.assertEqual(step.number, 1)
 
     def test_a_checked_volunteers_tokens_have_a_gradient(self):
         owner = Node(self, self.out / "owner", "node", "run", "--trust-strangers", "--election-timeout", "1s")
@@ -144,7 +144,7 @@ class Training(Case):
         job = self.train(tasks=ROWS, agent=agent, loss=loss, advantage=lambda reward: reward, trainer={"learning_rate": 1e-6}, **keys)
         until(lambda: owner.request(f"/starling/v1/models/{job.model}").get("volunteers"))
         for step in job:
-            metrics = job._steps_after(step.version - 1)[0][0]["metrics"]
+            metrics = job._records_from()[step.number - 1].summary["metrics"]
             checked = sum(tokens["trained"] for tokens in metrics["volunteers"].values())
             if 0 < checked == 2 * round(16 * step.reward):
                 break

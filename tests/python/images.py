@@ -246,8 +246,8 @@ class Tiny(Case):
             return range(len(prompts))
 
         keys = dict(groups_per_step=3, group_size=2, sampling={"max_tokens": 2}, data=self.server.data)
-        (step,) = starling.train(model="m", tasks=rows, reward=reward, steps=1, **keys)
-        metrics = self.server.request(f"/starling/v1/steps/m?from={step.version}")["steps"][0]["metrics"]
+        starling.train(model="m", tasks=rows, reward=reward, steps=1, **keys).wait()
+        metrics = self.server.request("/starling/v1/steps/m")["steps"][-1]["metrics"]
         self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64), (3000, 4000)}, 4))
         self.assertLess(metrics["mismatch_kl"], 1e-4)
 
@@ -268,8 +268,8 @@ class Tiny(Case):
         sizes = []
         keys = dict(tasks=[{"prompt": [{"role": "user", "content": "What?"}]}], groups_per_step=1, group_size=2, data=self.server.data)
         with mock.patch.object(_completions, "_post", post):
-            (step,) = starling.train(model="m", tools=[look], reward=reward, steps=1, **keys)
-        metrics = self.server.request(f"/starling/v1/steps/m?from={step.version}")["steps"][0]["metrics"]
+            starling.train(model="m", tools=[look], reward=reward, steps=1, **keys).wait()
+        metrics = self.server.request("/starling/v1/steps/m")["steps"][-1]["metrics"]
         self.assertEqual((set(sizes), metrics["images"]["encoded"]), ({(96, 64)}, 1))
 
     def trains_through_agentjet(self):

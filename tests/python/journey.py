@@ -258,10 +258,10 @@ class Pins(Case):
         for name, message in [("best", "reserved"), ("7", "expected a letter")]:
             with self.assertRaisesRegex(starling.Error, message):
                 job.pin(name)
-        self.assertEqual(command("checkpoint", "list")["pins"][job.model], {f"best-{job.id[:8]}": 0, "ruined": 6})
+        self.assertEqual(command("checkpoint", "list")["pins"][job.model], {"ruined": 6})
         self.assertEqual(weights(job.export(self.out / "ruined", version="ruined")), weights(job.export(self.out / "last")))
         command("checkpoint", "unpin", job.model, "ruined")
-        with self.assertRaisesRegex(starling.Error, 'one of its pins.*got "ruined"'):
+        with self.assertRaisesRegex(starling.Error, 'from 0 to 6.*got "ruined"'):
             job.export(self.out / "gone", version="ruined")
 
         copy = starling.copy_model(f"{job.model}@best", "restored", **NODE)

@@ -51,7 +51,7 @@ class Judged(Case):
 
         node.command("rollout", "export", job.id, "--evaluations", "--out", self.out / "episodes.jsonl")
         rows = map(json.loads, (self.out / "episodes.jsonl").read_text().splitlines())
-        self.assertEqual({(row["step"], row["reward"]) for row in rows}, {(1, 1), (1, 0.5), (0, None)})
+        self.assertEqual({(row["step"], row["reward"]) for row in rows}, {(1, 1), (1, 0.5), (1, None)})
 
     def test_an_evaluation_that_only_comparisons_would_score_is_refused(self):
         keys = {"tasks": ROWS, "agent": agent, "judges": [{"name": "better", "compare": "Which?", "service": "wise", "model": "any"}]}

@@ -134,7 +134,7 @@ class Failures(Case):
             job.wait()
         paths = collections.Counter(call.args[0] for call in request.call_args_list if "/jobs" in call.args[0])
         # The display shows this model's evaluations, which it reads every five seconds, after a wait, and at its end.
-        self.assertLessEqual(paths.pop(f"/starling/v1/jobs?model={job.model}"), 3 + (time.monotonic() - begun) / 5)
+        self.assertLessEqual(paths.pop(f"/starling/v1/jobs?model={job.model}&named={job.id}"), 3 + (time.monotonic() - begun) / 5)
         (path,) = paths
         self.assertEqual([(entry["steps"], entry["evaluations"]) for entry in job._node.request(path)["jobs"]], [(1, [])])
         self.assertEqual(len(job.evaluations), 1)
@@ -149,26 +149,21 @@ class Branches(unittest.TestCase):
         reader = _steps.StepReader()
 
         def read(*versions):
-            summaries = [
-                {"version": version, "parent": parent, "metrics": {"episodes": {}, "reward": {}}}
-                for parent, version in zip((10, *versions), versions)
+            records = [
+                _steps.StepRecord({"version": version, "step": number, "metrics": {"episodes": {}, "reward": {}}}, {}, [])
+                for number, version in enumerate(versions, 1)
             ]
 
-            def fetch(after):
-                return [_steps.StepRecord(summary, {}, []) for summary in summaries if summary["version"] > after]
+            def fetch(version):
+                return records[versions.index(version) :] if version in versions else records
 
-            return [(step.number, step.version) for step, _ in reader.read(fetch, len(versions))]
+            return [(step.number, record.summary["version"]) for step, record in reader.read(fetch)]
 
         self.assertEqual(read(11, 12, 13), [(1, 11), (2, 12), (3, 13)])
         self.assertEqual(read(11, 112), [(2, 112)])
         self.assertEqual(read(11, 12, 13, 14), [(4, 14)])
         self.assertEqual(read(11, 12, 13, 14, 215), [(5, 215)])
         self.assertEqual(read(11, 12, 13, 14, 215), [])
-
-        fetch = mock.Mock(return_value=[])
-        for _ in range(3):
-            self.assertEqual(list(reader.read(fetch, 6)), [])
-        self.assertEqual(fetch.call_args_list.count(mock.call(0)), 1, "a missing record causes only one read of all steps")
 
 
 class Outages(Case):
@@ -182,7 +177,7 @@ class Outages(Case):
         self.job = self.train(tasks=ROWS, reward=correct, steps=2, data=self.server.data, node_options=())
 
     def test_a_script_outwaits_its_server_and_its_own_node_which_stays_a_client(self):
-        job = starling.attach(self.job.id, agent=answer, data=self.client.data)
+        job = starling.attach(self.job.id, agent=answer, change_functions=True, data=self.client.data)
         self.server.stop()
         with mock.patch.multiple(_job, _UNLISTED_MAX_S=0, _WAIT_TOLD_AFTER_S=0):
             steps = in_background(lambda: [step.number for step in job])
@@ -199,7 +194,8 @@ class Outages(Case):
 
     def test_a_node_gives_back_the_episodes_of_its_dead_script(self):
         data = json.dumps(str(self.client.data))
-        code = f"import os, starling; starling.attach({self.job.id!r}, agent=lambda _: os.kill(os.getpid(), 9), data={data}).wait()"
+        agent = "agent=lambda _: os.kill(os.getpid(), 9), change_functions=True"
+        code = f"import os, starling; starling.attach({self.job.id!r}, {agent}, data={data}).wait()"
         self.assertEqual(subprocess.run([sys.executable, "-c", code], cwd=REPOSITORY / "python").returncode, -signal.SIGKILL)
         until(lambda: "a Python script has died" in self.client.log.read_text())
         self.assertEqual([step.number for step in self.job], [1, 2])

@@ -130,7 +130,7 @@ class Pairs(Case):
             if job["volunteers"]:
                 until(lambda: self.node.request(f"/starling/v1/models/{name}").get("volunteers"), 300)
             for step in running:
-                metrics = running._steps_after(step.version - 1)[0][0]["metrics"]
+                metrics = running._records_from()[step.number - 1].summary["metrics"]
                 self.assertEqual(sum(tokens["refused"] for tokens in metrics["volunteers"].values()), 0)
                 if metrics["grad_norm"] > 0 and job["volunteers"] == any(tokens["trained"] for tokens in metrics["volunteers"].values()):
                     break
@@ -147,7 +147,7 @@ class Pairs(Case):
             self.node.command("model", "drop", name)
 
     def compare_export(self, job, kind):
-        version = job._steps_after(0)[-1][0]["version"]
+        version = job._records_from()[-1].summary["version"]
         until(lambda: any((it["model"], it["version"]) == (job.model, version) for it in self.node.status()["serving"]), 300)
         question = {"messages": PROMPT, "temperature": 0, "max_tokens": 1, "logprobs": True, "top_logprobs": 3}
         served = self.node.insist("/v1/chat/completions", {"model": job.model, "return_token_ids": True, **question})

@@ -10,7 +10,7 @@ import unittest
 
 from harness import Node, acceptance, starling, until
 from hub_stand_in import TOKEN
-from small_jobs import HUB, NODE, ROWS, Case, chats, command, lines, weights
+from small_jobs import HUB, NODE, ROWS, Case, chats, command, weights
 
 LORA = {"lora": {"rank": 4, "alpha": 4}, "learning_rate": 3e-3, "schedule": {"shape": "constant"}}
 WITH_KL = {"kl": {"estimator": "k3", "coefficient": 0.01}}
@@ -64,46 +64,30 @@ class Exactness(Case):
     def test_weights_after_three_and_three_steps_equal_those_after_six(self):
         self.compare({"learning_rate": 1e-4})
 
+    def test_the_engine_serves_the_first_weights_again_after_a_restart(self):
+        def logprob(job, version):
+            until(lambda: any((it["model"], it["version"]) == (job.model, version) for it in server.status()["serving"]), 300)
+            question = {"model": job.model, "messages": ROWS[0]["prompt"], "temperature": 0, "max_tokens": 1, "logprobs": True}
+            return server.insist("/v1/chat/completions", question)["choices"][0]["logprobs"]["content"][0]["logprob"]
+
+        server = self.start()
+        keys = {"transcripts": chats(ROWS, lambda _: "7"), "data": server.data, "node_options": ()}
+        job = self.train(trainer=LORA, steps=3, **keys).wait()
+        trained = logprob(job, 3)
+        server.command("model", "use", f"{job.id}@0")
+        first = logprob(job, 4)
+        server.command("model", "use", job.id)
+        self.assertAlmostEqual(logprob(job, 5), trained, places=4)
+        untrained = self.train(model={"name": "untrained", "from": "embedded"}, steps=0, heldout=chats(ROWS[:1]), **keys)
+        self.assertAlmostEqual(first, logprob(untrained.wait(), 0), places=4)
+        self.assertGreater(abs(trained - first), 1e-3)
+
 
 @acceptance
 class ExactnessInPyTorch(Exactness):
     @property
     def options(self):
         return ("--device", "cpu", "--engine", "vllm", "--engine-python", os.environ["STARLING_TEST_PYTHON_ENGINE"])
-
-
-@acceptance
-class PreviousRelease(Case):
-    """STARLING_TEST_PREVIOUS is the program of the previous release."""
-
-    def test_its_three_steps_and_three_resumed_ones_equal_its_six(self):
-        data, program = self.out / "server", os.environ["STARLING_TEST_PREVIOUS"]
-        words = ["node", "run", "--device", "cpu", "--election-timeout", "1s"]
-        server = Node(self, data, *words, program=program)
-        (self.out / "chats.jsonl").write_bytes(lines(chats(ROWS, lambda _: "7")))
-
-        def train(name, trainer, steps):
-            (self.out / "job.toml").write_text(
-                f"name = '{name}'\nmodel = {{ name = '{name}', from = 'embedded' }}\nsteps = {steps}\noptimizer_state_every = 3\n"
-                f"transcripts = {{ train = 'chats.jsonl', batch_size = 2 }}\ntrainer = {{ {trainer} }}"
-            )
-            server.command("job", "submit", self.out / "job.toml")
-            until(lambda: all(job["end"] == "finished" for job in server.command("job", "list")["jobs"]))
-            server.command("checkpoint", "export", name, "--out", self.out / name)
-            return values(self.out / name)
-
-        trainers = {"adapters": "learning_rate = 3e-3, lora.rank = 4", "weights": "learning_rate = 1e-4"}
-        halfway = {name: train(name, trainer, 3) for name, trainer in trainers.items()}
-        expected = {name: train(f"all-{name}", trainer, 6) for name, trainer in trainers.items()}
-        # That release copies a step's optimizer state in the background, even after the job's end.
-        until(lambda: all(server.request(f"/starling/v1/models/{name}")["optimizer_state"] for name in trainers))
-        server.stop()
-        Node(self, data, *words)
-        for name in trainers:
-            job = starling.resume(name, steps=3, data=data)
-            self.assertEqual([step.number for step in job], [4, 5, 6])
-            resumed = values(job.export(self.out / f"resumed-{name}"))
-            self.assertLess(distance(resumed, expected[name]) / distance(halfway[name], expected[name]), 0.01)
 
 
 class OneServer(Case):
@@ -131,12 +115,12 @@ class OneServer(Case):
         self.assertEqual([step.number for step in fork], list(range(9, 21)))
         self.assertLess(distance(values(fork.export(self.out / "fork")), values(job.export(self.out / "job"))), 1e-6)
         starling.resume(job, version=19, fork="from-nineteen").wait()
-        self.assert_told("from its state of 1 step before version 19")
+        self.assert_told("from its state of 1 step before step 19")
         longer = starling.resume(job, steps=5)
         self.assertAlmostEqual(list(longer)[0].metrics["train/learning_rate"], 6e-4)
         self.assert_told("goes on at 6.00e-4, as if 25 steps had been planned instead of 20")
         command("job", "export", longer.id, "--format", "jsonl", "--out", self.out / "curve")
-        self.assertEqual(json.loads((self.out / "curve").read_text().splitlines()[0])["step"], 21)
+        self.assertEqual([json.loads(line)["step"] for line in (self.out / "curve").read_text().splitlines()], list(range(1, 26)))
 
     def test_the_next_epoch_follows_a_resume_at_the_rate_that_is_asked_for(self):
         keys = {"transcripts": chats(ROWS[:4], lambda _: "7"), "trainer": {"learning_rate": 1e-4}}
@@ -167,7 +151,7 @@ class OneServer(Case):
         job.stop()
         starling.drop_model("dropped-teacher", data=NODE["data"])
         until(lambda: "dropped-teacher" not in models())
-        self.assertRaisesRegex(starling.Error, 'no model "dropped-teacher"', starling.resume, job, steps=1, fork="untaught")
+        self.assertRaisesRegex(starling.Error, 'no model "dropped-teacher"', starling.resume, job, steps=1, fork="untaught", reward=[])
         self.assertNotIn("untaught", models())
 
     def test_the_version_before_a_collapse_is_kept_at_the_defaults(self):
@@ -178,10 +162,11 @@ class OneServer(Case):
         groups = itertools.count()
         job = self.train(tasks=ROWS, reward=collapsing, steps=45, staleness_max=0).wait()
         self.assert_told("has fallen from .* --from peak --fork")
-        self.assertEqual(command("checkpoint", "list")["checkpoints"][job.model], [{"version": 10, "kind": "peak"}])
-        fork = starling.resume(job, version="peak", fork="before-collapse", steps=1, reward=checksum)
+        kept = command("checkpoint", "list")["checkpoints"][job.model]
+        self.assertEqual([(entry["step"], entry["kind"]) for entry in kept], [(0, "base"), (10, "peak"), (45, "last")])
+        fork = starling.resume(job, version="peak", fork="before-collapse", steps=1, reward=checksum, change_functions=True)
         self.assertEqual([step.number for step in fork], [11])
-        self.assert_told("no optimizer state of version 10 is kept.*nearest version with a state is 45")
+        self.assert_told("no optimizer state of step 10 is kept.*nearest step with a state is 45")
 
     def test_a_refused_resume_leaves_the_job_running_and_an_accepted_one_stops_it(self):
         job = self.train(transcripts=chats(ROWS), steps=100_000, trainer=LORA, optimizer_state_every=99_999)
@@ -189,7 +174,6 @@ class OneServer(Case):
         for keys, words in [
             ({"trainer": {"lora": {"rank": 8}}}, "trainer.lora.rank: expected 4"),
             ({"trainer": {"learning_rate": 5}, "fork": "never"}, "trainer.learning_rate"),
-            ({"version": 0}, "fork: expected the name of a new model"),
             ({"version": "none", "fork": "never"}, "version: expected"),
             ({"fork": job.model}, "exists already"),
         ]:
@@ -197,7 +181,7 @@ class OneServer(Case):
         self.assertIsNone(listed(job._node, job)["end"])
         self.assertNotIn("never", [entry["model"] for entry in command("model", "list")["models"]])
         second = starling.resume(job, steps=1)
-        self.assertEqual([step.number for step in second], [listed(job._node, job)["steps"] + 1])
+        self.assertEqual([step.number for step in second], [job.steps])
         self.assertNotRegex(self.told.getvalue(), "optimizer (starts|goes on)")
         self.assertRaisesRegex(starling.Error, "steps: expected the number of further steps", starling.resume, second)
         with self.assertRaisesRegex(starling.Error, "resume: expected a model with a job"):

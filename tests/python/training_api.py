@@ -122,10 +122,8 @@ class Training(unittest.TestCase):
             ({"agent": lambda episode: None}, "expected a finite reward.* got None"),
         ]:
             with self.assertRaisesRegex(starling.EpisodeError, f"task row-000000 .*{cause}"):
-                starling.attach(job, concurrency=1, **solver).wait()
-        with self.assertRaisesRegex(starling.Error, "is not over. Go on with starling.attach"):
-            self.train(reward=correct)
-        self.assertEqual([step.number for step in starling.attach(job.name, reward=correct, **NODE)], [1, 2])
+                starling.attach(job, concurrency=1, change_functions=True, **solver).wait()
+        self.assertEqual([step.number for step in starling.attach(job.name, reward=correct, change_functions=True, **NODE)], [1, 2])
 
     def test_a_row_that_no_function_scores_does_not_hold_up_the_job(self):
         def partly(answer, **kwargs):
@@ -146,7 +144,8 @@ class Training(unittest.TestCase):
 
     def test_the_episodes_of_a_killed_script_are_run_again_at_once(self):
         job = self.train(reward=correct)
-        code = f"import os, starling; starling.attach({job.id!r}, agent=lambda _: os.kill(os.getpid(), 9), **{NODE}).wait()"
+        agent = "agent=lambda _: os.kill(os.getpid(), 9), change_functions=True"
+        code = f"import os, starling; starling.attach({job.id!r}, {agent}, **{NODE}).wait()"
         self.assertEqual(subprocess.run([sys.executable, "-c", code], cwd=PACKAGE).returncode, -signal.SIGKILL)
         self.assertEqual([step.number for step in job], [1, 2])
 
@@ -159,7 +158,7 @@ def die_at_a_lease(*arguments, **keys):
     answer = request(*arguments, **keys)
     return os.kill(os.getpid(), 9) if "api_key" in answer else answer
 starling._node.Node.request = die_at_a_lease
-starling.attach({job.id!r}, reward=print, **{NODE}).wait()
+starling.attach({job.id!r}, reward=print, change_functions=True, **{NODE}).wait()
 """
         self.assertEqual(subprocess.run([sys.executable, "-c", code], cwd=PACKAGE).returncode, -signal.SIGKILL)
         self.assertEqual([step.number for step in job], [1, 2])

@@ -23,6 +23,8 @@ pub struct Job {
     pub seed: u64,
     /// Folders under `tasks/`.
     pub sets: Vec<&'static str>,
+    /// Whether it starts from what the mesh's model serves, instead of the embedded weights.
+    pub from_mesh: bool,
 }
 
 impl Job {
@@ -38,19 +40,22 @@ impl Job {
             optimizer_state_every: 1,
             seed: 1,
             sets: vec!["sums"],
+            from_mesh: false,
         }
     }
 
     /// The file's text.
     #[must_use]
     pub fn toml(&self) -> String {
-        let Self { name, steps, groups_per_step, group_size, lease_ttl_s, optimizer_state_every, seed, sets } = self;
+        let Self { name, steps, groups_per_step, group_size, lease_ttl_s, optimizer_state_every, seed, sets, .. } =
+            self;
         let mut text = format!(
             "name = {name:?}\nseed = {seed}\nsteps = {steps}\ngroups_per_step = {groups_per_step}\n\
              group_size = {group_size}\nlease_ttl_s = {lease_ttl_s}\n\
-             optimizer_state_every = {optimizer_state_every}\n\n[model]\nname = {model:?}\n\n\
+             optimizer_state_every = {optimizer_state_every}\n\n[model]\nname = {model:?}\n{from}\n\
              [sampling]\nmax_tokens = 24\n\n[trainer]\nlearning_rate = 1e-5\n",
             model = crate::MODEL,
+            from = if self.from_mesh { "from = 'mesh'\n" } else { "" },
         );
         for set in sets {
             let train = repository().join("tasks").join(set).join("train.jsonl");

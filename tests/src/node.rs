@@ -82,12 +82,23 @@ impl Role {
             Self::ServerWith { model } => ["--role", "server", "--model", model].map(str::to_owned).to_vec(),
             Self::Client { agent, worker, slots } => {
                 let mode = if *worker { "worker" } else { "per-episode" };
-                ["--role", "client", "--agent-mode", mode, "--slots", &slots.to_string(), "--agent", agent]
-                    .map(str::to_owned)
-                    .to_vec()
+                [
+                    "--role",
+                    "client",
+                    "--models=*",
+                    "--agent-mode",
+                    mode,
+                    "--slots",
+                    &slots.to_string(),
+                    "--agent",
+                    agent,
+                ]
+                .map(str::to_owned)
+                .to_vec()
             }
             Self::Home { agent, slots } => {
-                ["--role", "server,client", "--agent-mode", "worker", "--slots", &slots.to_string(), "--agent", agent]
+                let slots = slots.to_string();
+                ["--role", "server,client", "--models=*", "--agent-mode", "worker", "--slots", &slots, "--agent", agent]
                     .map(str::to_owned)
                     .to_vec()
             }

@@ -47,7 +47,7 @@ async fn a_finished_job_outlasts_a_server_that_went_on_alone_whose_weights_becom
     mesh.start(owner).await?;
     let view =
         view_when(&mesh[friend], "the friend joins the owner", |view| view["set_aside"][0]["steps"] == 1).await?;
-    ensure!(view["version"] == 4 && view["pins"]["result"] == 4 && view["line"]["generation"] == 2, "{view}");
+    ensure!(view["version"] == 5 && view["pins"]["result"] == 5 && view["line"]["generation"] == 2, "{view}");
     mesh.all_vote(LIMIT).await?;
 
     let name = view["set_aside"][0]["name"].as_str().context("a name")?;
@@ -63,6 +63,9 @@ async fn a_finished_job_outlasts_a_server_that_went_on_alone_whose_weights_becom
     let export = mesh.root().join("export");
     mesh[owner].cli_json(&["checkpoint", "export", &version, "--out", export.to_str().context("a path")?]).await?;
     ensure!(*lone_weights == hash_in_log(&export)?, "expected the friend's weights: {listed}");
+    let of_job = mesh.root().join("of-job");
+    mesh[owner].cli_json(&["checkpoint", "export", "shorter", "--out", of_job.to_str().context("a path")?]).await?;
+    ensure!(*lone_weights == hash_in_log(&of_job)?, "expected that the friend's job keeps its result: {listed}");
 
     let delete = ["checkpoint", "unpin", MODEL, name];
     let refused = mesh[friend].cli(&delete).await?;

@@ -169,6 +169,12 @@ async fn episodes_of_several_stores_are_listed_in_whole_groups() -> anyhow::Resu
 }
 
 #[tokio::test]
+async fn a_job_that_is_resumed_after_another_is_shown_as_one() -> anyhow::Result<()> {
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    browser.run_python(&python()?, "dashboard_resumed.py", &[], 2 * LIMIT).await
+}
+
+#[tokio::test]
 #[ignore = "runs 100,000 episodes"]
 async fn a_step_of_a_long_job_appears_within_two_seconds() -> anyhow::Result<()> {
     let Some(browser) = Browser::find().await? else { return Ok(()) };

@@ -31,6 +31,7 @@ async fn any_process_may_be_killed_twenty_times() -> anyhow::Result<()> {
         lease_ttl_s: 5,
         seed: seed.0,
         sets: vec!["sums", "calculator"],
+        from_mesh: false,
         ..Job::tiny("kill-anything", 100_000)
     };
     let job = mesh.submit(0, &job).await?;

@@ -26,9 +26,9 @@ use starling_protocol::rollout::{
 };
 use starling_protocol::roster::{Change, Decision, Roster, SignedDecision, Whom};
 use starling_protocol::wire::{
-    Ask, BlobCall, BlobReply, CALL_LEN_BYTES_MAX, FRAME_LEN_BYTES_MAX, Generate, GenerateFrame, Gossip, JobAsk,
-    LeaderCall, LeaderReply, ModelsCall, ModelsReply, RolloutAnnouncement, RolloutCall, RolloutReply, Service, Topic,
-    WaitReason,
+    AgentCode, Ask, BlobCall, BlobReply, CALL_LEN_BYTES_MAX, FRAME_LEN_BYTES_MAX, Generate, GenerateFrame, Gossip,
+    JobAsk, LeaderCall, LeaderReply, ModelsCall, ModelsReply, RolloutAnnouncement, RolloutCall, RolloutReply, Service,
+    Topic, WaitReason,
 };
 use starling_protocol::{
     Branch, EpisodeId, GroupId, Hash, JobId, Lineage, ModelName, NodeId, PolicyVersion, TaskRef, Term, Timestamp,
@@ -349,7 +349,7 @@ async fn a_liar_is_refused_by_name_and_the_job_ends_as_without_it() -> anyhow::R
         ahead: 64,
         block: Vec::new(),
         running: Vec::new(),
-        deployed: false,
+        code: AgentCode::Own,
         time_limit_s: None,
     };
     match liar.ask(&servers, Ask::Job(claim)).await? {

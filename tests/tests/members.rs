@@ -139,7 +139,7 @@ async fn permissions_hold_before_the_first_job_during_a_closed_one_and_after_its
     let out = mesh.root().join("export");
     let export = ["checkpoint", "export", MODEL, "--out", &out.to_string_lossy()];
     let stolen = mesh[thief].cli(&export).await?;
-    ensure!(stolen.code == Some(1) && stolen.stderr.contains("the permission `serve` is missing"), "{stolen:?}");
+    ensure!(stolen.code == Some(1) && stolen.stderr.contains("the permission `member` is missing"), "{stolen:?}");
     ensure!(!out.join("model.safetensors").exists());
     run(&mesh[client], &export).await?;
 

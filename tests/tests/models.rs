@@ -3,7 +3,10 @@
 
 use anyhow::{Context, ensure};
 use serde_json::{Value, json};
+use starling_protocol::Timestamp;
+use starling_storage::{RocksOptions, RocksStore, history, rollouts};
 use starling_tests::{Job, MODEL, Role, TestMesh, patience, repository, until};
+use std::path::PathBuf;
 use std::time::Duration;
 
 const LIMIT: Duration = Duration::from_secs(120);
@@ -46,9 +49,74 @@ async fn a_model_is_moved_and_dropped_while_it_trains() -> anyhow::Result<()> {
         Ok(())
     })
     .await?;
-    let again = mesh.submit(0, &Job::tiny("again", 1)).await;
+    let again = mesh.submit(0, &Job { from_mesh: true, ..Job::tiny("again", 1) }).await;
     let why = format!("{:#}", again.err().context("the name stays taken")?);
     ensure!(why.contains("was dropped"), "{why}");
+    mesh.submit(0, &Job::tiny("anew", 1)).await?;
+    let listed = mesh[0].cli_json(&["job", "list"]).await?;
+    ensure!(listed["jobs"][0]["model"] == format!("{MODEL}-2"), "a dropped model does not block its source: {listed}");
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_dropped_model_frees_the_disk_of_running_nodes() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("freed")?;
+    let servers = [mesh.add("server-1", Role::Server).await?, mesh.add("server-2", Role::Server).await?];
+    mesh.meet().await?;
+    mesh.add("client", Role::rust_agent(4)?).await?;
+    mesh.submit(0, &Job::tiny("freed", 3)).await?;
+    mesh.reach(3, LIMIT).await?;
+    let dropped = mesh[0].cli(&["model", "drop", MODEL]).await?;
+    ensure!(dropped.stdout.contains("free its disk space within 2 min"), "{}{}", dropped.stdout, dropped.stderr);
+    for server in servers.map(|index| &mesh[index]) {
+        until("the server has no weights, task sets or episodes", LIMIT, async || {
+            let stat = server.admin("/store").await.map_err(|e| e.to_string())?;
+            let files = [server.data().join("store"), server.data().join("store/files")].map(std::fs::read_dir);
+            let paths = files.into_iter().flatten().flatten().flatten().map(|entry| entry.path());
+            let is_value = |path: &PathBuf| {
+                path.extension().is_some_and(|it| it == "blob") || path.parent().is_some_and(|it| it.ends_with("files"))
+            };
+            let left: Vec<_> = paths.filter(is_value).collect();
+            let is_empty = stat["blobs"] == 0 && stat["jobs"] == json!({}) && left.is_empty();
+            if is_empty { Ok(()) } else { Err(format!("{stat} {left:?}")) }
+        })
+        .await?;
+    }
+    mesh.stop_all().await?;
+    mesh.read_stores()?.ensure_clean()?;
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_export_counts_the_episodes_that_the_remembered_quota_has_deleted() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("history")?.with_arguments(&["--history-quota", "2KiB"]);
+    mesh.add("server", Role::Server).await?;
+    mesh.add("client", Role::rust_agent(4)?).await?;
+    let job = mesh.submit(0, &Job { group_size: 4, groups_per_step: 1, ..Job::tiny("history", 2) }).await?;
+    mesh.caught_up(0, 2, LIMIT).await?;
+    mesh.stop_all().await?;
+    {
+        // Five episodes have become a day old.
+        let store = RocksStore::open(mesh[0].data().join("store"), &RocksOptions::default())?;
+        let trained = rollouts::page(&store, None, 1000)?.into_iter().filter(|(.., by)| by.is_some());
+        let old = trained.take(5).map(|(job, id, _)| history::Entry { at: Timestamp(1), job, id, len_bytes: 1024 });
+        history::add(&store, &old.collect::<Vec<_>>())?;
+    }
+    let collected = mesh[0].cli_json(&["store", "gc"]).await?;
+    ensure!(collected["rollouts"] == 3, "{collected}");
+    mesh[0].cli_json(&["store", "fsck"]).await?;
+    mesh.start(0).await?;
+    mesh.caught_up(0, 2, LIMIT).await?;
+    let out = mesh.root().join("episodes.jsonl");
+    let exported = mesh[0].cli(&["rollout", "export", &job, "--out", &out.display().to_string()]).await?;
+    ensure!(
+        exported.stdout.contains("3 episodes not found: already deleted"),
+        "{}{}",
+        exported.stdout,
+        exported.stderr
+    );
     mesh.passed();
     Ok(())
 }
@@ -63,9 +131,9 @@ async fn an_invited_node_removes_its_own_pins_and_copies_and_nothing_of_the_owne
     mesh[0].cli_json(&["checkpoint", "pin", MODEL, "kept"]).await?;
     // This makes the laptop one of the job's deployers.
     mesh.submit(laptop, &Job::tiny("laptops", 1)).await?;
-    mesh.reach(2, LIMIT).await?;
+    mesh.reach(3, LIMIT).await?;
     let laptop = &mesh[laptop];
-    laptop.cli_json(&["checkpoint", "pin", &format!("{MODEL}@1"), "kept"]).await?;
+    laptop.cli_json(&["checkpoint", "pin", "owners@1", "kept"]).await?;
     for command in [&["model", "drop", MODEL][..], &["checkpoint", "unpin", MODEL, "kept"]] {
         let refused = laptop.cli(command).await?;
         let why = &refused.stderr;

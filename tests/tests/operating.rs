@@ -38,8 +38,8 @@ async fn the_command_writes_the_version_that_it_is_asked_for_where_it_sees_it() 
     let out = mesh.root().join("refused");
     let out = out.to_str().context("a path")?;
     let export = |version| ["checkpoint", "export", MODEL, "--version", version, "--out", out];
-    for version in ["4", "g1.2", "best"] {
-        mesh[0].cli(&export(version)).await?.ensure_refused(&["up to 3", version])?;
+    for (version, words) in [("4", "from 0 to 3"), ("g1.2", "from 0 to 3"), ("best", "no evaluation")] {
+        mesh[0].cli(&export(version)).await?.ensure_refused(&[words, version])?;
     }
 
     // A server that joins later stores only the newest weights.
@@ -51,7 +51,10 @@ async fn the_command_writes_the_version_that_it_is_asked_for_where_it_sees_it() 
     .await?;
     mesh.kill(0)?;
     let gone = mesh[later].cli(&export("1")).await?;
-    ensure!(gone.code == Some(1) && gone.stderr.contains(&format!("version 1 of {MODEL} are gone")), "{gone:?}");
+    ensure!(
+        gone.code == Some(1) && gone.stderr.contains("step 1 of job") && gone.stderr.contains("are gone"),
+        "{gone:?}"
+    );
     ensure!(!std::fs::exists(out)?, "a refusal leaves no directory");
     mesh.passed();
     Ok(())

@@ -55,6 +55,7 @@ mod tests {
             episode: EpisodeId([1; 16]),
             task_line: "{}".into(),
             has_long_task: false,
+            job: None,
             base_url: "http://127.0.0.1:1/v1".into(),
             api_key: "key".into(),
             model: "m".into(),

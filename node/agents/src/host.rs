@@ -4,11 +4,11 @@ use crate::cause::AbortCause;
 use crate::program::Program;
 use crate::report::EpisodeReport;
 use async_trait::async_trait;
-use starling_protocol::EpisodeId;
 use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::cause::Cause;
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::secrets::Secrets;
+use starling_protocol::{EpisodeId, JobId};
 use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
@@ -34,6 +34,11 @@ pub trait EpisodeHost: Send + Sync + 'static {
 
     /// Whether the episode's agent waits for a completion now, which does not count against its time limit.
     fn awaits_model(&self, _episode: EpisodeId) -> bool {
+        false
+    }
+
+    /// Whether a model has answered the episode's agent.
+    fn has_completions(&self, _episode: EpisodeId) -> bool {
         false
     }
 
@@ -135,6 +140,8 @@ impl From<&Purpose> for EpisodePurpose {
 #[derive(Clone)]
 pub struct EpisodeStart {
     pub episode: EpisodeId,
+    /// Its job, for which workers are started anew.
+    pub job: Option<JobId>,
     /// The task's line, a JSON object without line breaks, as it stands in the set.
     pub task_line: String,
     /// Whether the line is still to be asked of the host, as it is too long to come with a claim.
@@ -167,6 +174,7 @@ impl EpisodeStart {
     pub fn from_assignment(assignment: &Assignment, base_url: String, api_key: String) -> Self {
         Self {
             episode: assignment.episode,
+            job: Some(assignment.job),
             task_line: assignment.task_line.clone(),
             has_long_task: assignment.has_long_task(),
             base_url,

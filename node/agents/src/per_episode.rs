@@ -40,7 +40,7 @@ pub(crate) async fn run_episode(
 async fn follow(
     shared: &Shared,
     process: &mut Process,
-    Running { start, secrets, clock }: &Running<'_>,
+    Running { start, secrets, clock, .. }: &Running<'_>,
     control: &mut watch::Receiver<Control>,
     scan: &mut ResultScan,
 ) -> Result<(), AbortCause> {

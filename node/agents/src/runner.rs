@@ -90,6 +90,7 @@ impl Runner {
             own,
             stats: Arc::clone(&self.stats),
             logged: Mutex::default(),
+            jobs: Mutex::default(),
         });
         let mut state = RunnerState::open(host, &shared);
         state.serve(shutdown).await;

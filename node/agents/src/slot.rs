@@ -14,14 +14,18 @@ use crate::streak::Streak;
 use crate::{per_episode, worker};
 use clock::Clock;
 use parking_lot::Mutex;
-use starling_protocol::EpisodeId;
 use starling_protocol::cause::Cause;
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::secrets::Secrets;
+use starling_protocol::{EpisodeId, JobId};
+use std::collections::VecDeque;
 use std::io;
 use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
+
+/// A job that runs on while this many others begin has its workers restarted once more.
+const JOBS_REMEMBERED: usize = 256;
 
 /// State that all slots of a runner share.
 #[derive(Debug)]
@@ -34,6 +38,23 @@ pub(crate) struct Shared {
     pub(crate) stats: Arc<StatsCell>,
     /// The newest logged failure, so that the same one is not logged over and over.
     pub(crate) logged: Mutex<String>,
+    /// The time of each job's first episode here, the newest last.
+    pub(crate) jobs: Mutex<VecDeque<(JobId, Instant)>>,
+}
+
+impl Shared {
+    fn first_episode_of(&self, job: JobId) -> Instant {
+        let mut jobs = self.jobs.lock();
+        if let Some((_, at)) = jobs.iter().rfind(|(known, _)| *known == job) {
+            return *at;
+        }
+        if jobs.len() == JOBS_REMEMBERED {
+            jobs.pop_front();
+        }
+        let now = Instant::now();
+        jobs.push_back((job, now));
+        now
+    }
 }
 
 /// An episode while its program runs it.
@@ -42,6 +63,8 @@ pub(crate) struct Running<'a> {
     pub(crate) start: &'a EpisodeStart,
     pub(crate) secrets: &'a Secrets,
     pub(crate) clock: &'a Clock<'a>,
+    /// Whether this is a worker's first episode, so that the worker may still be starting.
+    pub(crate) is_first: bool,
 }
 
 /// Tells the host of a failure that is the agent's, and returns the end with which the episode then counts, if any.
@@ -129,6 +152,9 @@ pub(crate) struct Slot {
     /// Workers started so far.
     launches: u64,
     worker: Option<Process>,
+    /// When the worker was started.
+    launched_at: Instant,
+    is_worker_new: bool,
     /// Those of the slot's last episode.
     secrets: Arc<Secrets>,
     /// True when no more episodes come.
@@ -146,7 +172,20 @@ impl Slot {
         let loaded = Loaded { program: None, mode: shared.config.mode, recipe: Arc::clone(&shared.own) };
         let streak = Streak::new(index, Arc::clone(&shared));
         let secrets = Arc::new(shared.config.secrets_with(""));
-        Self { index, shared, jobs, events, loaded, streak, launches: 0, worker: None, secrets, closing }
+        Self {
+            index,
+            shared,
+            jobs,
+            events,
+            loaded,
+            streak,
+            launches: 0,
+            worker: None,
+            launched_at: Instant::now(),
+            is_worker_new: true,
+            secrets,
+            closing,
+        }
     }
 
     pub(crate) async fn run(mut self) {
@@ -234,6 +273,7 @@ impl Slot {
         if self.loaded.mode == AgentMode::PerEpisode || self.worker.is_some() {
             return Ok(());
         }
+        (self.launched_at, self.is_worker_new) = (Instant::now(), true);
         self.worker = Some(self.shared.launcher.launch(&self.loaded.recipe, Vec::new()).await?);
         if self.launches > 0 {
             self.shared.stats.update(|s| s.worker_restarts += 1);
@@ -242,8 +282,15 @@ impl Slot {
         Ok(())
     }
 
-    /// Loads the episode's program into the slot. An idle worker of another program ends.
-    async fn load(&mut self, program: Option<&Arc<Program>>) -> Result<(), AbortCause> {
+    /// Loads the episode's program into the slot. An idle worker of another program ends, and so does one that is older
+    /// than the episode's job: its files may have been edited since, which those of a bundle cannot.
+    async fn load(&mut self, start: &EpisodeStart) -> Result<(), AbortCause> {
+        let program = start.program.as_ref();
+        let is_stale = start.job.is_some_and(|job| self.launched_at < self.shared.first_episode_of(job));
+        if is_stale && program.is_none() {
+            self.drop_worker().await;
+            self.launches = 0;
+        }
         if self.loaded.program.as_ref() != program {
             self.drop_worker().await;
             self.loaded = match program {
@@ -279,12 +326,13 @@ impl Slot {
                 line = shared.host.long_task(start.episode) => line.map_err(|reason| AbortCause::LongTask { reason })?,
             };
         }
-        self.load(start.program.as_ref()).await?;
+        self.load(&start).await?;
         let start = shared.config.seen_inside(&start);
         self.secrets = Arc::new(shared.config.secrets_with(&start.api_key));
         shared.host.keep_out(start.episode, Arc::clone(&self.secrets));
         let clock = Clock::start(&shared, start.episode);
-        let running = Running { start: &start, secrets: &self.secrets, clock: &clock };
+        let is_first = std::mem::take(&mut self.is_worker_new);
+        let running = Running { start: &start, secrets: &self.secrets, clock: &clock, is_first };
         let run = async {
             match &mut self.worker {
                 Some(worker) => worker::run_episode(&shared, worker, &running, control).await,

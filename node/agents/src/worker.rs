@@ -7,10 +7,16 @@ use crate::process::{DRAIN_LIMIT, Process};
 use crate::report::{EpisodeReport, Object, ReportError, claimed_error, parse_object, read_report, shown, shown_line};
 use crate::slot::{Control, Running, Shared, stopped};
 use serde_json::Value;
+use starling_machine::child::unread_bytes;
 use starling_protocol::secrets::Secrets;
+use std::time::Duration;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::watch;
 use tokio::time::Instant;
+
+/// The time within which a new worker must read its first episode. It may load a model or pull an image before.
+const START_MAX: Duration = Duration::from_secs(600);
+const START_CHECK_EVERY: Duration = Duration::from_millis(20);
 
 /// The line that hands an episode to a worker.
 fn episode_line(start: &EpisodeStart) -> Result<String, AbortCause> {
@@ -83,7 +89,7 @@ pub(crate) async fn run_episode(
 async fn exchange(
     shared: &Shared,
     worker: &mut Process,
-    Running { start, secrets, clock }: &Running<'_>,
+    Running { start, secrets, clock, is_first }: &Running<'_>,
     line: String,
     control: &mut watch::Receiver<Control>,
 ) -> Result<Object, AbortCause> {
@@ -93,17 +99,33 @@ async fn exchange(
     let gone = || AbortCause::WorkerGone { status: String::new(), stderr: Default::default() };
     let pipe = stdin.as_mut().ok_or_else(gone)?;
     let output_before = stdout.read_bytes();
-    let feed = async { pipe.write_all(line.as_bytes()).await.is_ok() };
+    let feed = async {
+        let is_written = pipe.write_all(line.as_bytes()).await.is_ok();
+        if is_written && *is_first {
+            while unread_bytes(&*pipe).is_some_and(|unread| unread >= line.len()) {
+                tokio::time::sleep(START_CHECK_EVERY).await;
+            }
+            if unread_bytes(&*pipe).is_none() {
+                clock.restart_at_first_completion();
+            }
+        }
+        is_written
+    };
+    // A worker's start is no part of an episode, so the time counts only once a new worker reads its input.
     let deadline = clock.run_out();
+    let start_deadline = tokio::time::sleep(START_MAX.max(config.time_limit));
     // The timer starts when the program has ended, as its last output still has to be read.
     let drained = tokio::time::sleep(config.time_limit);
-    tokio::pin!(feed, deadline, drained);
+    tokio::pin!(feed, deadline, start_deadline, drained);
     let (mut fed, mut ended) = (false, false);
     loop {
         let line = tokio::select! {
             biased;
             cause = stopped(control) => return Err(cause),
-            cause = &mut deadline => return Err(cause),
+            cause = &mut deadline, if fed || !is_first => return Err(cause),
+            () = &mut start_deadline, if !fed && *is_first => {
+                return Err(AbortCause::TimeLimit { limit: START_MAX.max(config.time_limit), stderr: Default::default() });
+            }
             ok = &mut feed, if !fed => match ok {
                 true => {
                     fed = true;
@@ -174,13 +196,13 @@ mod tests {
     use super::*;
     use crate::host::EpisodePurpose;
     use starling_protocol::EpisodeId;
-    use std::time::Duration;
 
     fn start(task_line: &str) -> EpisodeStart {
         EpisodeStart {
             episode: EpisodeId([1; 16]),
             task_line: task_line.into(),
             has_long_task: false,
+            job: None,
             base_url: "http://127.0.0.1:1/v1".into(),
             api_key: "k\"ey".into(),
             model: "m".into(),

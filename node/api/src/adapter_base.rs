@@ -1,10 +1,12 @@
 //! The base model of an exported adapter. PEFT loads the one that the adapter names, with that model's stop tokens. So
 //! unless the Hub has the right one, it is exported too.
 
+use crate::checkpoint::CheckpointVersion;
 use crate::types::models::{CheckpointQuery, ExportDtype, ExportFormat, ExportPart};
 use anyhow::Context;
 use serde_json::{Map, Value};
-use starling_protocol::PolicyVersion;
+use starling_protocol::checkpoint::PEAK;
+use starling_protocol::pin::BEST;
 use std::path::{Path, PathBuf};
 
 pub const ADAPTER_CONFIG: &str = "adapter_config.json";
@@ -20,10 +22,10 @@ pub const BASE_DIRECTORY: &str = "base";
 ///
 /// # Errors
 /// When the base cannot be written. The adapter stays as the node has made it.
-pub async fn add<F: Future<Output = anyhow::Result<PolicyVersion>>>(
+pub async fn add<F: Future<Output = anyhow::Result<CheckpointVersion>>>(
     out: &Path,
     asked: &CheckpointQuery,
-    version: PolicyVersion,
+    version: CheckpointVersion,
     export: impl Fn(CheckpointQuery, PathBuf) -> F,
 ) -> anyhow::Result<Option<PathBuf>> {
     if asked.part != ExportPart::Adapter {
@@ -37,15 +39,18 @@ pub async fn add<F: Future<Output = anyhow::Result<PolicyVersion>>>(
         format: asked.format,
         thank_volunteers: false,
     };
+    // These names may mean another version by now.
+    let name = asked.version.clone().filter(|name| ![BEST, PEAK].contains(&name.as_str()));
+    let name = name.unwrap_or_else(|| format!("v{}", version.version));
     let failed = || format!("the adapter is in {}, but its base model could not be exported", out.display());
     if asked.format == Some(ExportFormat::Gguf) {
-        return export(query(Some(version.to_string())), base.clone()).await.map(|_| Some(base)).with_context(failed);
+        return export(query(Some(name.clone())), base.clone()).await.map(|_| Some(base)).with_context(failed);
     }
     let mut config: Map<String, Value> = serde_json::from_slice(&std::fs::read(&file)?)?;
     if config.get(BASE_KEY).is_some_and(Value::is_string) && !out.join(GENERATION_CONFIG).exists() {
         return Ok(None);
     }
-    let mut written = export(query(Some(version.to_string())), base.clone()).await;
+    let mut written = export(query(Some(name.clone())), base.clone()).await;
     if written.is_err() && asked.version.is_none() {
         // Steps of release 0.1.0 name no base, but their job does.
         written = export(query(None), base.clone()).await.ok().filter(|newest| *newest == version).map_or(written, Ok);

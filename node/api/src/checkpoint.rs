@@ -17,6 +17,17 @@ use std::path::{Path, PathBuf};
 pub const MEDIA_TYPE: &str = "application/x-tar";
 /// The response header with the version whose weights the archive has.
 pub const VERSION_HEADER: &str = "starling-version";
+/// The response header with that version's number in its job, if it has one.
+pub const STEP_HEADER: &str = "starling-step";
+
+/// The version that a checkpoint has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct CheckpointVersion {
+    /// Its number in the model's history.
+    pub version: PolicyVersion,
+    /// Its number in its job.
+    pub step: Option<u64>,
+}
 
 /// A tar archive consists of blocks of this length, and ends with two empty ones.
 const BLOCK_BYTES: u64 = 512;
@@ -32,7 +43,7 @@ pub type WriteFiles = Box<dyn FnOnce(&mut dyn FileSink) -> anyhow::Result<()> + 
 
 /// The files of a checkpoint, which are made while they are written.
 pub struct CheckpointFiles {
-    pub version: PolicyVersion,
+    pub version: CheckpointVersion,
     /// The length of each file.
     pub lens_bytes: Vec<u64>,
     /// The configuration comes last, so that no program takes a partial directory for a model.
@@ -55,7 +66,9 @@ impl JsonSchema for CheckpointFiles {
     }
 
     fn json_schema(_: &mut SchemaGenerator) -> Schema {
-        let description = format!("The checkpoint's files. The header `{VERSION_HEADER}` has their version.");
+        let description = format!(
+            "The checkpoint's files. The header `{VERSION_HEADER}` has their policy version, and `{STEP_HEADER}` its step."
+        );
         json_schema!({ "description": description, "contentMediaType": MEDIA_TYPE })
     }
 }
@@ -63,7 +76,7 @@ impl JsonSchema for CheckpointFiles {
 impl CheckpointFiles {
     /// Files that are small enough to be held in memory, in this order.
     #[must_use]
-    pub fn small(version: PolicyVersion, files: Vec<(String, Vec<u8>)>) -> Self {
+    pub fn small(version: CheckpointVersion, files: Vec<(String, Vec<u8>)>) -> Self {
         Self {
             version,
             lens_bytes: files.iter().map(|(_, content)| content.len() as u64).collect(),
@@ -258,7 +271,7 @@ mod tests {
 
     fn checkpoint(files: &[(&str, usize)]) -> CheckpointFiles {
         let files = files.iter().map(|(name, len)| ((*name).to_owned(), vec![7; *len])).collect();
-        CheckpointFiles::small(PolicyVersion(2), files)
+        CheckpointFiles::small(CheckpointVersion { version: PolicyVersion(2), step: None }, files)
     }
 
     fn archive(files: &[(&str, usize)]) -> Vec<u8> {

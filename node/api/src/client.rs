@@ -1,7 +1,7 @@
 //! The command line's side of the admin routes.
 
 use crate::BadInput;
-use crate::checkpoint::{self, CheckpointFiles, VERSION_HEADER};
+use crate::checkpoint::{self, CheckpointFiles, CheckpointVersion, STEP_HEADER, VERSION_HEADER};
 use crate::data_dir::DataDir;
 use crate::progress::Progress;
 use crate::routes::{self, Input, PREFIX, Query, Route};
@@ -30,6 +30,11 @@ const OTHER_RELEASE: &str = "the node's response is not what this release expect
 pub fn local_http() -> reqwest::ClientBuilder {
     reqwest::Client::builder().no_proxy().tls_certs_only([])
 }
+
+/// The node does not know what a request names.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct NotFound(String);
 
 /// Talks to the node that runs on a data folder.
 #[derive(Debug, Clone)]
@@ -106,11 +111,12 @@ impl AdminClient {
         route: Route<Query<CheckpointQuery>, CheckpointFiles>,
         query: &CheckpointQuery,
         out: &Path,
-    ) -> anyhow::Result<PolicyVersion> {
+    ) -> anyhow::Result<CheckpointVersion> {
         let response = self.respond(self.request(route, query, LONG_LIMIT)?);
         let response = self.with_progress(response, || "it reads the weights".into()).await?;
-        let version = response.headers().get(VERSION_HEADER).and_then(|value| value.to_str().ok()?.parse().ok());
-        let version = PolicyVersion(version.context(OTHER_RELEASE)?);
+        let number = |header| response.headers().get(header).and_then(|value| value.to_str().ok()?.parse().ok());
+        let version = PolicyVersion(number(VERSION_HEADER).context(OTHER_RELEASE)?);
+        let version = CheckpointVersion { version, step: number(STEP_HEADER) };
         let len_bytes = response.content_length().unwrap_or_default();
         let body = Download { response, rest: Bytes::new(), read_bytes: 0, len_bytes, progress: Progress::default() };
         tokio::task::block_in_place(|| checkpoint::unpack(body, out))?;
@@ -155,9 +161,13 @@ impl AdminClient {
         if !status.is_success() {
             let body = response.bytes().await?;
             let message = serde_json::from_slice(&body).map(|response: ErrorResponse| response.error.message);
-            let error = anyhow!(message.unwrap_or_else(|_no_json| format!("the node returned {status}")));
-            // An error that the node finds in the request is the caller's to mend, as if the command had found it.
-            return Err(if status == StatusCode::BAD_REQUEST { BadInput::wrap(error) } else { error });
+            let message = message.unwrap_or_else(|_no_json| format!("the node returned {status}"));
+            return Err(match status {
+                // An error that the node finds in the request is the caller's to mend, as if the command had found it.
+                StatusCode::BAD_REQUEST => BadInput::wrap(anyhow!(message)),
+                StatusCode::NOT_FOUND => NotFound(message).into(),
+                _ => anyhow!(message),
+            });
         }
         Ok(response)
     }

@@ -19,6 +19,16 @@ pub fn job(id: u8, name: &str) -> Job {
         submitted_by: None,
         stopped_by: None,
         dropped: false,
+        formulas: Vec::new(),
+        submissions: vec![JobId([id; 16])],
+        resumed: Timestamp(0),
+        first_step: 0,
+        version: None,
+        best_step: None,
+        comparable_evaluations: 0,
+        origin: None,
+        kept: Vec::new(),
+        size_bytes: 0,
         job: JobId([id; 16]),
         name: name.into(),
         model: ModelName::new("m").expect("a letter is a name"),
@@ -37,6 +47,7 @@ pub fn job(id: u8, name: &str) -> Job {
 #[must_use]
 pub fn step(job: u8, version: u64) -> StepSummary {
     StepSummary {
+        step: version,
         job: JobId([job; 16]),
         parent: PolicyVersion(version.saturating_sub(1)),
         version: PolicyVersion(version),

@@ -16,6 +16,7 @@ pub mod points;
 pub mod progress;
 pub mod replacing;
 pub mod routes;
+pub mod step_follower;
 pub mod step_notices;
 pub mod terminal;
 pub mod types;

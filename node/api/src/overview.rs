@@ -10,7 +10,7 @@ use starling_protocol::words::count;
 use std::time::Duration;
 
 /// Waits that need a look, the most urgent first, each in a few words. All others are as they should be.
-const URGENT: [(Reason, &str); 19] = [
+const URGENT: [(Reason, &str); 21] = [
     (Reason::DiskFailing, "Writes to the disk fail."),
     (Reason::DiskFull, "The disk is full."),
     (Reason::IdentityDoubled, "Two processes run as this node."),
@@ -23,6 +23,8 @@ const URGENT: [(Reason, &str); 19] = [
     (Reason::JudgeFails, "A judge gives no scores."),
     (Reason::NoServer, "No server runs inference for a model."),
     (Reason::NoClient, "No client runs episodes."),
+    (Reason::NoScript, "No script runs the episodes of its job."),
+    (Reason::SeveralModels, "This node's agent needs `--models`."),
     (Reason::NoAgent, "No agent is deployed to the clients."),
     (Reason::NoHolder, "Too few nodes can store finished episodes."),
     (Reason::Trainer, "The leader cannot train the job."),
@@ -32,7 +34,8 @@ const URGENT: [(Reason, &str); 19] = [
     (Reason::Other, "This node is blocked."),
 ];
 /// Waits that need a look only once they last: a job begins with them.
-const BEGINNINGS: [Reason; 4] = [Reason::NoAgent, Reason::NoClient, Reason::NoServer, Reason::Trainer];
+const BEGINNINGS: [Reason; 5] =
+    [Reason::NoAgent, Reason::NoClient, Reason::NoScript, Reason::NoServer, Reason::Trainer];
 const BEGINS_WITHIN: Duration = Duration::from_secs(15);
 /// A job whose next step takes longer than this, and than its last ones together, stands still.
 const STANDS_STILL: Duration = Duration::from_secs(30);
@@ -130,7 +133,7 @@ pub fn verdict(status: &Status, jobs: &JobList, steps: &[StepSummary], at: Times
 /// Time until the job's last step, by the pace of its last ones; `None` while it has too few, or stands still.
 #[must_use]
 pub fn left(job: &Job, steps: &[StepSummary], at: Timestamp) -> Option<Duration> {
-    let times: Vec<u64> = steps.iter().filter(|s| s.job == job.job).map(|s| s.at.0).collect();
+    let times: Vec<u64> = steps.iter().filter(|s| s.job == job.job && s.at >= job.resumed).map(|s| s.at.0).collect();
     let times = &times[times.len().saturating_sub(PACE_STEPS + 1)..];
     let missing = job.of.checked_sub(job.steps)?;
     let [first, .., last] = times[..] else { return None };

@@ -1,7 +1,6 @@
 //! A job's figures by the tags that people know from other trainers.
 
 use starling_protocol::Timestamp;
-use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
 use starling_protocol::step::{StepSummary, UnusedEpisodes};
 use std::collections::BTreeMap;
@@ -22,9 +21,9 @@ pub fn seconds(at: Timestamp) -> f64 {
 }
 
 impl Point {
-    /// The metrics of step number `step`. One that is not a finite number, or was not measured, is left out.
-    pub fn of_step(step: u64, summary: &StepSummary, has_kl_penalty: bool) -> Self {
-        let m = &summary.metrics;
+    /// The metrics of a step. One that is not a finite number, or was not measured, is left out.
+    pub fn of_step(summary: &StepSummary, has_kl_penalty: bool) -> Self {
+        let (step, m) = (summary.step, &summary.metrics);
         let counts = [
             ("groups_uninformative", m.groups_uninformative),
             ("trained_tokens", m.trained_tokens),
@@ -89,7 +88,8 @@ impl Point {
     }
 
     /// The scores of an evaluation after step `step`.
-    pub fn of_evaluation(evaluation: &EvaluationCompleted, step: u64, time: f64) -> Self {
+    pub fn of_evaluation(evaluation: &EvaluationCompleted, time: f64) -> Self {
+        let step = evaluation.step;
         let mut values = BTreeMap::new();
         for (set, score) in &evaluation.scores {
             if score.samples > 0 {
@@ -111,24 +111,16 @@ impl Point {
     }
 }
 
-/// The step after which an evaluation took place, of `last` steps.
-pub fn step_of(evaluation: &EvaluationCompleted, last: u64) -> u64 {
-    match evaluation.phase {
-        EvalPhase::Start => 0,
-        EvalPhase::Step(step) => step,
-        EvalPhase::End => last,
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
     use crate::examples;
+    use starling_protocol::assignment::EvalPhase;
     use starling_protocol::step::RolloutStats;
     use starling_protocol::step::{EqualRewardsCause, EvalScore, StepMetrics};
 
     fn point(metrics: StepMetrics) -> Point {
-        Point::of_step(3, &StepSummary { at: Timestamp(1_700_000_000_500), metrics, ..examples::step(1, 3) }, true)
+        Point::of_step(&StepSummary { at: Timestamp(1_700_000_000_500), metrics, ..examples::step(1, 3) }, true)
     }
 
     #[test]
@@ -195,7 +187,7 @@ mod tests {
         let metrics = StepMetrics { trained_tokens: 9, ..StepMetrics::default() };
         let step = StepSummary { metrics, ..examples::step(1, 3) };
         let reported = |has_kl_penalty| {
-            let tags = Point::of_step(3, &step, has_kl_penalty).values;
+            let tags = Point::of_step(&step, has_kl_penalty).values;
             ["train/reference_kl", "train/mfu"].map(|tag| tags.get(tag).copied())
         };
         assert_eq!([reported(false), reported(true)], [[None, None], [Some(0.0), None]]);
@@ -215,7 +207,7 @@ mod tests {
             [("sums".into(), EvalScore { rollout_stats: rollout_stats.clone(), ..EvalScore::default() })].into();
         let StepSummary { job, version, .. } = examples::step(1, 3);
         let evaluated =
-            Point::of_evaluation(&EvaluationCompleted { job, phase: EvalPhase::End, version, scores }, 3, 0.0);
+            Point::of_evaluation(&EvaluationCompleted { job, phase: EvalPhase::End, version, scores, step: 3 }, 0.0);
         let step = point(StepMetrics { rollout_stats, ..StepMetrics::default() });
         for (group, name, mean) in [
             ("completions", "mean_length", 12.5),

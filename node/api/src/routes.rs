@@ -6,8 +6,8 @@ use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
 use crate::types::episode_export::{EpisodePage, EpisodePageRequest};
 use crate::types::jobs::{
-    JobChecked, JobList, JobStopped, JobsQuery, ResumeRequest, StepList, StepsQuery, StoredChunk, Submission,
-    SubmitReport,
+    JobChecked, JobDeleted, JobList, JobStopped, JobsQuery, ResumeRequest, StepList, StepsQuery, StoredChunk,
+    Submission, SubmitReport,
 };
 use crate::types::members::{MemberList, MembersChanged, MembersQuery, MembersRequest, TicketQuery, TicketResponse};
 use crate::types::models::{
@@ -167,15 +167,17 @@ routes! {
     PREVIEW_JOB: POST "/jobs/preview", Route<Body<PreviewRequest>, Preview>;
     /// Stores a chunk of a task set, so that a job can name the set without bringing it.
     STORE_TASK_CHUNK: POST "/tasks/chunks", Route<Chunk, StoredChunk>;
-    /// Submits a job that goes on where this one ended, with its settings and its optimizer state.
+    /// Resumes a job, with its settings and its optimizer state.
     RESUME_JOB: POST "/jobs/{job}/resume", Route<Body<ResumeRequest>, SubmitReport, JobId>;
+    /// Deletes a job that is over, with its weights, task sets, episodes and evaluations.
+    DELETE_JOB: POST "/jobs/{job}/delete", Route<(), JobDeleted, JobId>;
     /// Stops a job.
     STOP_JOB: POST "/jobs/{job}/stop", Route<(), JobStopped, JobId>;
     /// The models of the mesh and their servers.
     MODELS: GET "/models", Route<(), ModelList>;
     /// A model's Raft group, version and jobs.
     MODEL: GET "/models/{*model}", Route<Query<ModelQuery>, ModelDetails, ModelName>;
-    /// Moves, upgrades, copies or drops a model, or pins one of its versions.
+    /// Moves, copies or drops a model, or pins or serves a version. For a version, a job may stand in the model's place.
     CHANGE_MODEL: POST "/models/{*model}", Route<Body<ModelChange>, ModelChanged, ModelName>;
     /// The committed training steps of a model.
     STEPS: GET "/steps/{*model}", Route<Query<StepsQuery>, StepList, ModelName>;

@@ -52,9 +52,11 @@ impl NodeCore {
                 after = step.version;
                 page.until = step.version;
                 if let Some(&tokens) = step.metrics.volunteers.get(&volunteer) {
-                    let job = state.jobs.iter().find(|job| job.job == step.job);
-                    let name = job.map(|job| job.spec.name.clone()).unwrap_or_default();
-                    JobCredit { model: model.clone(), job: step.job, name, tokens }.add_to(&mut page.jobs);
+                    let (job, name) = match state.run(step.job) {
+                        Some(run) => (run.id(), run.current_job().spec.name.clone()),
+                        None => (step.job, String::new()),
+                    };
+                    JobCredit { model: model.clone(), job, name, tokens }.add_to(&mut page.jobs);
                 }
             }
             Ok(page)

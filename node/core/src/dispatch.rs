@@ -164,7 +164,7 @@ impl NodeCore {
             // Every voter heeds an owner's decision.
             Ask::Propose { .. } => view.is_none() || other.is_some() && request.action().0 != Action::Decide,
             Ask::Status | Ask::NextVersion { .. } | Ask::LeaseClock => view.is_none(),
-            Ask::Join { .. } | Ask::Survey | Ask::Meet { .. } | Ask::Resign => false,
+            Ask::Join { .. } | Ask::Survey | Ask::Meet { .. } | Ask::StepsOfRun(_) | Ask::Resign => false,
         };
         is_elsewhere.then_some(LeaderReply::NotLeader(other))
     }
@@ -230,6 +230,7 @@ impl NodeCore {
             Ask::Join { lineage } => self.on_join(from, &model, &lineage).await,
             Ask::Survey => Ok(LeaderReply::MemberState(groups.on_survey(from, &model).await)),
             Ask::Meet { branch, pause } => Ok(groups.on_meet(from, &model, branch, pause).await),
+            Ask::StepsOfRun(job) => Ok(self.on_steps_of_run(&model, job).await),
             Ask::Resign => Ok(groups.on_resign(from, &model).await),
             Ask::Propose { entry, .. } if entry.author().is_some_and(|author| author != from) => {
                 Ok(LeaderReply::Refused("the entry names another node as its author".into()))

@@ -100,39 +100,38 @@ impl NodeCore {
         let store = self.store().clone();
         Ok(match call {
             EpisodesCall::Batches { job, newest, count } => {
-                let Some(version) = self.version_of_step(&model, job, newest) else {
-                    return Ok(EpisodesReply::default());
-                };
-                let batches = blocking(move || read_batches(&*store, &model, job, version, count as usize)).await??;
+                let versions = self.versions_of_steps(&model, job, newest, count as usize).unwrap_or_default();
+                let batches = blocking(move || read_batches(&*store, &model, &versions)).await??;
                 EpisodesReply { batches, ..EpisodesReply::default() }
             }
             EpisodesCall::Summaries(ids) => blocking(move || read_summaries(&*store, &model, &ids)).await??,
         })
     }
 
-    /// A model's jobs train in the order of their submission, so their numbers of steps lead back to any of them.
-    fn version_of_step(&self, model: &ModelName, job: JobId, number: u64) -> Option<PolicyVersion> {
-        let lineage = self.groups().lineage(model)?;
-        let states = self.groups().state(model)?;
-        let state = states.borrow();
-        let mut jobs = state.jobs.iter().skip_while(|other| other.job != job);
-        let later_in_job = jobs.next()?.steps.checked_sub(number)?;
-        Some(lineage.back(state.version, later_in_job + jobs.map(|later| later.steps).sum::<u64>()))
+    /// The versions of up to `count` steps of the run of `job`, from step `newest` backwards.
+    fn versions_of_steps(
+        &self,
+        model: &ModelName,
+        job: JobId,
+        newest: u64,
+        count: usize,
+    ) -> Option<Vec<PolicyVersion>> {
+        let state = self.groups().state(model)?.get();
+        let run = state.run(job).filter(|run| !run.is_carried())?;
+        let steps = (run.first_step() + 1..=newest).rev().take(count.min(BATCHES_MAX));
+        Some(steps.map_while(|step| run.version_of(step)).collect())
     }
 }
 
 fn read_batches(
     store: &dyn Store,
     model: &ModelName,
-    job: JobId,
-    mut version: PolicyVersion,
-    count: usize,
+    versions: &[PolicyVersion],
 ) -> Result<Vec<Vec<RolloutId>>, StoreError> {
     let mut batches = Vec::new();
     let mut ids = 0;
-    while batches.len() < count.min(BATCHES_MAX) && ids < BATCH_IDS {
-        let Some(step) = steps::step(store, model, version)?.filter(|step| step.job == job) else { break };
-        version = step.parent;
+    for version in versions {
+        let Some(step) = steps::step(store, model, *version)?.filter(|_| ids < BATCH_IDS) else { break };
         ids += step.consumed.len();
         batches.push(step.consumed);
     }

@@ -26,7 +26,7 @@ use starling_compute::{
     Capabilities, Compute, ComputeError, Engine, InferenceStats, ModelSize, ModelWeights, SmallFiles, UnusedGpu,
     WeightFiles,
 };
-use starling_protocol::control::{JobState, ModelState};
+use starling_protocol::control::ModelState;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::{Fitness, HostedModel, UnservedModel};
@@ -405,7 +405,8 @@ impl Hosting {
             }
             // Another job's steps will lead on from the merged weights: whoever serves the model makes them, so that
             // nobody has to send them.
-            let job_begins = is_admitted && now.running_job().is_some_and(JobState::begins_afresh);
+            let job_begins =
+                is_admitted && now.running_job().is_some_and(|job| job.started.is_some() && job.begins_afresh());
             merged.take_if(|(version, _)| !job_begins || *version != now.version);
             if let Some(weights) = now.weights.as_ref().filter(|_| job_begins && merged.is_none()) {
                 let made = self.blobs.open_merged(weights, now.weights_delta.as_ref(), &peers()).await;

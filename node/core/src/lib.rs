@@ -39,7 +39,8 @@ mod transfer_error;
 pub mod watch;
 
 pub use dispatch::Dispatch;
-pub use model_status::{StatusError, job_statuses};
+pub use history::Recency;
+pub use model_status::{StatusError, recent_jobs};
 pub use node::{CoreConfig, NodeCore};
 pub use questions::QuestionError;
 pub use transfer_error::{FailedTransfers, TransferError};

@@ -1,9 +1,11 @@
 //! The status of a model: version, term, jobs, and the leader's progress with the next step.
 
 use crate::NodeCore;
+use crate::history::listed_runs;
 use crate::models::LeaderError;
-use starling_protocol::control::{JobState, ModelState};
+use starling_protocol::control::ModelState;
 use starling_protocol::roster::Level;
+use starling_protocol::run::Run;
 use starling_protocol::status::{Blocker, JobStatus, ModelStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{ModelName, NodeId};
@@ -12,6 +14,8 @@ use tokio::time::timeout;
 
 /// Longest wait for the leader's answer: a person who asks for the status wants to see it now.
 const LEADER_WAIT: Duration = Duration::from_secs(2);
+/// The last jobs that a status has, so that whoever polls it sees each of them end.
+const RECENT_JOBS: usize = 4;
 
 /// A model's leader or group gives no status now. Retryable.
 #[derive(Debug, thiserror::Error)]
@@ -78,10 +82,11 @@ impl NodeCore {
             agents: leader.as_ref().map(|l| l.deployments()).unwrap_or_default(),
             activity,
             ledger: leader.as_ref().and_then(|l| l.ledger_status()),
-            jobs: job_statuses(&state),
+            jobs: recent_jobs(&state),
+            served: state.served_step(),
+            source: state.source().cloned(),
             servers: state.servers.clone(),
             pins: state.pins.clone(),
-            checkpoints: state.kept_versions(),
             set_aside: state.set_aside.clone(),
             meeting: self.groups().meeting_wait(model),
             log_len: self.groups().log_len(model),
@@ -100,7 +105,7 @@ impl NodeCore {
         if self.groups().level_for(model, peer) < Level::Invited {
             let state = state.get();
             (status.optimizer_state, status.pins, status.set_aside, status.meeting) = Default::default();
-            status.checkpoints.clear();
+            (status.source, status.served) = (None, None);
             status.activity.doing.clone_from(&status.activity.redacted);
             status.agents.redact();
             if let Some(ledger) = &mut status.ledger {
@@ -108,8 +113,8 @@ impl NodeCore {
             }
             let trusts = |job| state.jobs.iter().any(|j| j.job == job && j.spec.strangers.may_serve());
             status.volunteers.retain(|volunteer| volunteer.node == peer);
-            status.jobs.retain(|job| trusts(job.job));
-            status.jobs.iter_mut().for_each(|job| job.settings = None);
+            status.jobs.retain(|job| trusts(job.current));
+            status.jobs.iter_mut().for_each(|job| (job.settings, job.kept, job.origin) = Default::default());
         }
         LeaderReply::Status(Box::new(status))
     }
@@ -158,16 +163,16 @@ impl NodeCore {
     }
 }
 
-/// The status of each job. Of those that are over, only the one that a script would resume keeps its `script`, which may be long.
+/// The jobs that a status has: see [`ModelStatus::jobs`].
 #[must_use]
-pub fn job_statuses(state: &ModelState) -> Vec<JobStatus> {
-    let resumable = state.last_trained_job().map(|job| job.job);
-    let status = |job: &JobState| {
-        let mut status = JobStatus::from(job);
-        if let Some(settings) = status.settings.as_mut().filter(|_| resumable == Some(job.job)) {
-            settings.script.clone_from(&job.spec.script);
-        }
-        status
+pub fn recent_jobs(state: &ModelState) -> Vec<JobStatus> {
+    let (runs, served) = (listed_runs(state), state.served_step());
+    let newest: Vec<_> = state.jobs.iter().rev().take(RECENT_JOBS).map(|job| job.job).collect();
+    let is_recent = |run: &&Run<'_>| {
+        let job = run.current_job();
+        job.end.is_none() || newest.contains(&job.job) || served.as_ref().is_some_and(|served| served.job == run.id())
     };
-    state.jobs.iter().map(status).collect()
+    let mut recent: Vec<_> = runs.iter().filter(is_recent).collect();
+    recent.sort_by_key(|run| state.jobs.iter().position(|job| job.job == run.current_job().job));
+    recent.into_iter().map(JobStatus::from).collect()
 }

@@ -648,12 +648,15 @@ impl NodeCore {
             log_len: self.services.groups.log_len(model),
             version: state.version,
             running_job: state.running_job().map(|j| j.job),
+            running_run: state.running_job().map(|job| state.run_id(job)),
             dropped: state.dropped,
             roster: state.roster.revision,
             trusts_strangers: state.running_job().is_some_and(|j| j.spec.strangers.are_trusted()),
             blocker: self.blocker(model),
             checks_strangers: state.running_job().is_some_and(|j| j.spec.strangers == Strangers::Checked),
             volunteers: self.leader(model).filter(|_| view.is_self).and_then(|leader| leader.listed_volunteers()),
+            agents: state.running_job().map(|job| job.spec.agents()).unwrap_or_default(),
+            fork_of: state.fork.as_ref().map(|fork| fork.source.spec.model.clone()),
         })
     }
 

@@ -2,16 +2,19 @@
 //! every node, and what one does not hold it asks of another.
 
 use crate::NodeCore;
+use crate::blobs::BlobError;
+use crate::consensus::ReadError;
 use crate::runtime::{Stopped, blocking};
 use bytes::Bytes;
 use starling_protocol::codec::{DecodeError, decode, encode};
 use starling_protocol::job::JobSpec;
 use starling_protocol::roster::{Roster, RosterError};
-use starling_protocol::step::StepSummary;
+use starling_protocol::step::{StepCommitted, StepSummary};
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, HAVE_MAX, ModelsCall, ModelsReply, Service, Unreached};
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::{StoreError, consumed, steps};
 use starling_transport::{CallError, InboundError};
+use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 use std::time::Duration;
@@ -46,6 +49,15 @@ pub enum QuestionError {
     /// No member reported the model's jobs; `failed` has the errors of those that were asked.
     #[error("no server of {model} reports its jobs: {}", bracketed(.failed))]
     HistoryUnknown { model: ModelName, failed: Vec<Self> },
+    /// A member's reply about the model's runs does not fit the question.
+    #[error("a server of {0} answers another question")]
+    UnexpectedHistory(ModelName),
+    /// The member does not lead, or has no quorum.
+    #[error(transparent)]
+    NotLatest(#[from] ReadError),
+    /// The steps of a run from another branch cannot be fetched.
+    #[error(transparent)]
+    Blob(#[from] BlobError),
     /// The node is not in the model's group, or has not caught up.
     #[error("{} has no current replica of the model", .member.short())]
     NoReplica { member: NodeId },
@@ -91,17 +103,25 @@ impl NodeCore {
     /// # Errors
     /// When neither this node nor a member that answers has any of them.
     pub async fn steps(&self, model: &ModelName, from: PolicyVersion) -> Result<Vec<StepSummary>, QuestionError> {
+        self.steps_within(model, from..=PolicyVersion(u64::MAX)).await
+    }
+
+    pub(crate) async fn steps_within(
+        &self,
+        model: &ModelName,
+        versions: RangeInclusive<PolicyVersion>,
+    ) -> Result<Vec<StepSummary>, QuestionError> {
         // No step made version 0.
-        let from = from.max(PolicyVersion(1));
+        let (from, to) = (PolicyVersion(1).max(*versions.start()), *versions.end());
         let announced = self.models().get(model).map(|known| known.version).unwrap_or_default();
         let applied = self.groups().state(model).map(|state| state.borrow().version);
         let lineage = self.groups().lineage(model);
-        let (mut steps, _) = self.own_steps(model, from, usize::MAX).await?;
+        let (mut steps, _) = self.own_steps(model, from..=to, usize::MAX).await?;
         // A node outside the group hears of steps late, so it first asks for all that there are.
         let mut newest = applied.unwrap_or(PolicyVersion(u64::MAX));
         let mut failed = Vec::new();
         for member in self.models().group_of(model).into_iter().filter(|n| *n != self.node()) {
-            for gap in gaps(&steps, from, newest) {
+            for gap in gaps(&steps, from, newest.min(to)) {
                 if let Err(error) = self.add_steps_of(member, model, gap, &mut steps).await {
                     failed.push(error);
                     break;
@@ -114,6 +134,7 @@ impl NodeCore {
         if steps.is_empty() && !failed.is_empty() {
             return Err(QuestionError::StepsUnknown { model: model.clone(), failed });
         }
+        steps.retain(|step| step.job != JobId::default());
         Ok(steps)
     }
 
@@ -154,7 +175,7 @@ impl NodeCore {
 
     fn own_job(&self, model: &ModelName, job: JobId) -> Option<JobSpec> {
         let state = self.groups().state(model)?.get();
-        state.jobs.iter().find(|known| known.job == job).map(|known| known.spec.clone())
+        state.all_jobs().find(|known| known.job == job).map(|known| known.spec.clone())
     }
 
     /// The version whose step trained on each of `rollouts`, of `model`, as this node or a member of its group knows.
@@ -243,7 +264,8 @@ impl NodeCore {
                 reply.roster = self.authorization().roster(&model).filter(is_passed_on).map(|it| it.shown_to(from));
             }
             ModelsCall::Steps { model, from: version } => {
-                let reported = self.own_steps(&model, version, STEPS_LEN_BYTES).await.map_err(failed)?;
+                let reported =
+                    self.own_steps(&model, version..=PolicyVersion(u64::MAX), STEPS_LEN_BYTES).await.map_err(failed)?;
                 (reply.steps, reply.has_more) = reported;
             }
             ModelsCall::Job { model, job } => {
@@ -258,8 +280,8 @@ impl NodeCore {
             ModelsCall::Credit { model, after } => {
                 reply.credit = self.credit_of(from, model, after).await.map_err(failed)?
             }
-            ModelsCall::Jobs(ref model) | ModelsCall::ResumePoint { ref model, .. } => {
-                reply = ModelsReply { now: reply.now, ..self.own_history(model, &call).await.map_err(failed)? };
+            ModelsCall::History { model, call, is_latest } => {
+                reply.history = self.own_history(&model, call, is_latest).await.map_err(failed)?;
             }
             ModelsCall::Episodes { model, call } => {
                 reply.episodes = self.on_episodes_call(model, call).await.map_err(failed)?
@@ -272,22 +294,29 @@ impl NodeCore {
         Ok(encode(&reply).into())
     }
 
-    /// The steps in this node's store from `version` on, up to `len_bytes` of them, and whether there are more.
+    /// The steps in this node's store within `versions`, up to `len_bytes` of them, and whether there are more.
     async fn own_steps(
         &self,
         model: &ModelName,
-        mut version: PolicyVersion,
+        versions: RangeInclusive<PolicyVersion>,
         len_bytes: usize,
     ) -> Result<(Vec<StepSummary>, bool), QuestionError> {
+        let Some(state) = self.groups().state(model).map(|state| state.get()) else { return Ok(Default::default()) };
         let (store, model) = (self.store().clone(), model.clone());
         let read = move || -> Result<_, StoreError> {
-            let (mut found, mut len) = (Vec::new(), 0);
-            while let Some(step) = steps::first_from(&*store, &model, version)? {
+            let (mut found, mut len, mut version) = (Vec::new(), 0, *versions.start());
+            let runs = state.runs();
+            let run_of: BTreeMap<_, _> =
+                runs.iter().flat_map(|run| run.jobs().map(move |job| (job.job, run))).collect();
+            // The store may be a moment ahead of the state, which numbers the steps.
+            let is_wanted = |step: &StepCommitted| step.version <= state.version.min(*versions.end());
+            while let Some(step) = steps::first_from(&*store, &model, version)?.filter(is_wanted) {
                 if len >= len_bytes {
                     return Ok((found, true));
                 }
                 version = PolicyVersion(step.version.0 + 1);
-                let step = StepSummary::from(step);
+                let run = run_of.get(&step.job).copied();
+                let step = StepSummary::new(step, run);
                 len += encode(&step).len();
                 found.push(step);
             }
@@ -301,5 +330,22 @@ impl NodeCore {
         let read = move || rollouts.into_iter().map(|id| consumed::is_consumed(&*store, id)).collect();
         let found: Result<_, StoreError> = blocking(read).await?;
         Ok(found?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use starling_fixtures::example_step;
+    use starling_protocol::Branch;
+
+    #[test]
+    fn the_steps_of_two_branches_never_count_together() {
+        let step = |version| StepSummary::new(example_step(version, Vec::new()), None);
+        let branch = Branch { generation: 1, steps: 3, survivors: 1, opened_by: NodeId([1; 32]) };
+        let forked = StepSummary { version: branch.version(4), ..step(4) };
+        let mut steps = vec![step(5), forked, step(1), step(3), step(4)];
+        keep_one_history(&mut steps);
+        assert_eq!(steps.iter().map(|step| step.version.0).collect::<Vec<_>>(), [1, 3, branch.version(4).0]);
     }
 }

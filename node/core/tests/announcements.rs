@@ -2,18 +2,17 @@
 
 use crate::common::create_model;
 use crate::common::{TestKey, id, model};
+use crate::consensus::support::{next_step, rollout, submit};
 use crate::holders::World;
 use starling_core::access::authorization::Invitation;
 use starling_fixtures::OWNER;
-use starling_fixtures::example_step;
 use starling_protocol::codec::{Verbatim, encode};
-use starling_protocol::control::ControlEntry;
+use starling_protocol::control::{Applied, ControlEntry};
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Change, Decision, Level, SignedDecision, Whom};
 use starling_protocol::wire::{Gossip, ModelAnnouncement, Service, Topic};
-use starling_protocol::{Branch, Hash, ModelName, NodeId, PolicyVersion, RolloutId, Term, Timestamp};
-use starling_storage::consumed::mark_consumed;
-use starling_storage::steps::{delete_step, put_step};
+use starling_protocol::{Branch, ModelName, NodeId, PolicyVersion, Term, Timestamp};
+use starling_storage::steps::delete_step;
 use starling_storage::{Batch, Durability, Store};
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -50,6 +49,7 @@ fn announcement(name: &str) -> ModelAnnouncement {
         leader: Some((id(STRANGER), Term(u64::MAX))),
         version: PolicyVersion(u64::MAX),
         running_job: None,
+        running_run: None,
         dropped: true,
         roster: u64::MAX,
         trusts_strangers: true,
@@ -57,6 +57,8 @@ fn announcement(name: &str) -> ModelAnnouncement {
         volunteers: None,
         quiet: false,
         log_len: 0,
+        agents: Default::default(),
+        fork_of: None,
         blocker: None,
     }
 }
@@ -149,30 +151,33 @@ async fn a_newcomer_hears_of_models_and_of_who_has_a_say_at_once() {
     assert!(took <= 5 * SECOND, "{took:?}");
 }
 
-/// Puts steps that consumed a rollout each into the store of every server.
-fn train(world: &World, steps: u64) {
-    for server in [1, 2].map(id) {
-        let mut batch = Batch::new();
-        for version in 1..=steps {
-            let consumed = vec![rollout(version)];
-            mark_consumed(&mut batch, consumed.clone(), PolicyVersion(version));
-            let mut step = example_step(version, consumed);
+/// Commits steps that consume a rollout each.
+async fn train(world: &World, steps: u64) {
+    let view = world.core(id(1)).groups().leadership(&model()).unwrap().get();
+    let leader = world.core(view.leader.unwrap());
+    let propose = async |entry| {
+        let applied = world.as_node(leader.node(), leader.groups().propose_as(&model(), view.term, entry)).await;
+        assert_eq!(applied, Ok(Applied::Yes));
+    };
+    propose(submit()).await;
+    for version in 1..=steps {
+        let state = leader.groups().state(&model()).unwrap().get();
+        let mut entry = next_step(&state, view.term, &[version]);
+        if let ControlEntry::StepCommitted(step) = &mut entry {
+            step.weights = state.weights.clone().unwrap();
             // Two of these are longer than an answer.
             step.metrics.reward.insert("x".repeat(100 << 10), 1.0);
-            put_step(&mut batch, &model(), &step, step.term);
         }
-        world.core(server).store().write(batch, Durability::Buffered).unwrap();
+        propose(entry).await;
     }
-}
-
-fn rollout(n: u64) -> RolloutId {
-    Hash::of(&n.to_be_bytes())
+    let is_known = |w: &World| nodes().all(|n| w.core(n).models().get(&model()).unwrap().version.0 == steps);
+    world.until("all know the last step", 60 * SECOND, is_known).await;
 }
 
 #[tokio::test(start_paused = true)]
 async fn whoever_was_invited_reads_the_steps_that_a_group_keeps() {
     let world = world().await;
-    train(&world, 7);
+    train(&world, 7).await;
     for node in [1, CLIENT].map(id) {
         let core = world.core(node);
         let versions = async |from| {
@@ -193,8 +198,7 @@ async fn whoever_was_invited_reads_the_steps_that_a_group_keeps() {
 #[tokio::test(start_paused = true)]
 async fn steps_that_a_member_has_missed_come_from_the_others() {
     let world = world().await;
-    train(&world, 12);
-    let branch = Branch { generation: 1, steps: 10, survivors: 1, opened_by: id(1) };
+    train(&world, 12).await;
     let forget = |server, versions: &[u64]| {
         let mut batch = Batch::new();
         versions.iter().for_each(|version| delete_step(&mut batch, &model(), PolicyVersion(*version)));
@@ -211,22 +215,12 @@ async fn steps_that_a_member_has_missed_come_from_the_others() {
     }
     forget(2, &[3]);
     assert_eq!(versions(1).await, [1, 2, 4, 5, 6, 7, 8, 9, 10, 11, 12], "nobody has step 3");
-
-    // The steps of two branches never count together.
-    let mut forked = example_step(11, Vec::new());
-    forked.version = branch.version(11);
-    for server in [1, 2].map(id) {
-        let mut batch = Batch::new();
-        put_step(&mut batch, &model(), &forked, forked.term);
-        world.core(server).store().write(batch, Durability::Buffered).unwrap();
-    }
-    assert_eq!(versions(CLIENT).await, [1, 2, 4, 5, 6, 7, 8, 9, 10, forked.version.0]);
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_client_hears_what_trained_and_what_time_it_is() {
     let world = world().await;
-    train(&world, 2);
+    train(&world, 2).await;
     for node in [CLIENT, STRANGER].map(id) {
         let core = world.core(node);
         let (tiny, asked) = (model(), vec![rollout(2), rollout(9), rollout(1)]);

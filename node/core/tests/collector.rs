@@ -1,7 +1,7 @@
 //! Data that the collector deletes, the time of it, and above all data that must stay.
 
 use crate::common::{TestKey, id, job_spec, model};
-use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
+use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig, SPACE_FREED_WITHIN};
 use starling_fixtures::{example_step, noise};
 use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::control::{Applied, ControlEntry, JobEnd, ModelState, StepCommitted};
@@ -16,7 +16,9 @@ use starling_storage::consumed::mark_consumed;
 use starling_storage::rollouts::{has_rollout, put_rollouts};
 use starling_storage::schema::job_rollout_key;
 use starling_storage::steps::put_step;
-use starling_storage::{Batch, Durability, Family, MemoryStore, SharedStore, Store, audit, by_use, given_up};
+use starling_storage::{
+    Batch, Durability, Family, MemoryStore, SharedStore, Store, audit, by_use, files, given_up, history, named,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -27,7 +29,12 @@ const HOUR: Duration = Duration::from_secs(3600);
 const FIRST: Timestamp = Timestamp(1_000_000_000);
 
 fn config() -> MaintenanceConfig {
-    MaintenanceConfig { rollouts_kept: 3 * HOUR, versions_kept: 2, orphans_kept: HOUR, ..MaintenanceConfig::default() }
+    MaintenanceConfig {
+        rollouts_kept: Some(3 * HOUR),
+        versions_kept: 2,
+        orphans_kept: HOUR,
+        ..MaintenanceConfig::default()
+    }
 }
 
 /// A replica's store and state after `steps` steps, each of which consumed two rollouts, and left two unconsumed.
@@ -173,6 +180,7 @@ fn stale_rollouts_and_those_of_past_evaluations_expire_while_their_job_runs() {
         let mut r = replica(steps);
         let ids = put_one_of_each_use(&*r.store);
         let evaluation = EvaluationCompleted {
+            step: 0,
             job: JOB,
             phase: EvalPhase::Start,
             version: PolicyVersion(0),
@@ -335,4 +343,151 @@ fn a_chunk_that_becomes_of_use_again_is_kept() {
     assert_eq!(r.state.apply(Term(1), &entry), Applied::Yes);
     r.collect(&mut collector, &r.known(FIRST + 2 * HOUR));
     assert!(r.has(&early));
+}
+
+const DAY: Duration = Duration::from_secs(86_400);
+const BEAT: Duration = Duration::from_secs(5);
+
+fn with_quota(history_quota_bytes: u64) -> MaintenanceConfig {
+    MaintenanceConfig { rollouts_kept: None, history_quota_bytes, ..config() }
+}
+
+impl Replica {
+    /// Collects at each beat for as long as users are told to wait, and returns whether a reclaim was wanted.
+    fn collect_until_freed(&self, collector: &mut Collector, from: Timestamp) -> bool {
+        let beats = (0..).map(|n| BEAT * n).take_while(|passed| *passed < SPACE_FREED_WITHIN);
+        beats.filter(|passed| self.collect(collector, &self.known(from + *passed)).wants_reclaim).count() > 0
+    }
+    fn drop_model(&mut self) {
+        assert_eq!(self.state.apply(Term(1), &ControlEntry::ModelDropped), Applied::Yes);
+    }
+}
+
+/// Each rollout has 64 bytes, and each step two of them.
+#[test]
+fn episodes_older_than_a_day_stay_within_the_quota_and_the_oldest_go_first() {
+    let r = replica(4);
+    let mut collector = Collector::default();
+    let mut steps_held_at = |now, quota, is_full| {
+        collector.step(&*r.store, &r.known(now), &with_quota(quota), is_full).unwrap();
+        r.held(&r.consumed).chunks(2).map(|of_step| of_step.iter().filter(|it| **it).count()).collect::<Vec<_>>()
+    };
+    assert_eq!(steps_held_at(FIRST + DAY - BEAT, 0, true), [2, 2, 2, 2], "younger ones need no room");
+    assert_eq!(steps_held_at(FIRST + DAY + HOUR, 256, false), [2, 2, 2, 2]);
+    assert_eq!(steps_held_at(FIRST + DAY + 2 * HOUR, 256, false), [0, 2, 2, 2]);
+    assert_eq!(steps_held_at(FIRST + 1000 * DAY, 384, true), [0, 2, 2, 2], "neither age nor a full disk deletes any");
+    assert_eq!(steps_held_at(FIRST + 1000 * DAY, 200, false), [0, 0, 1, 2]);
+    assert_eq!(r.held(&r.unconsumed), [true, true]);
+    let all = [r.consumed.clone(), r.unconsumed.clone()].concat();
+    assert!(audit(&[r.store.clone() as SharedStore], all).unwrap().is_clean());
+}
+
+#[test]
+fn a_limit_of_age_also_holds_in_the_history() {
+    let r = replica(4);
+    let config = MaintenanceConfig { rollouts_kept: Some(7 * DAY), ..with_quota(u64::MAX) };
+    let deleted_at = |now| Collector::default().step(&*r.store, &r.known(now), &config, false).unwrap().rollouts;
+    assert_eq!(deleted_at(FIRST + 2 * DAY), 0);
+    assert_eq!(history::size_bytes(&*r.store).unwrap(), 8 * 64);
+    assert_eq!(deleted_at(FIRST + 7 * DAY + HOUR), 4);
+    assert_eq!(r.held(&r.consumed), [false, false, false, false, true, true, true, true]);
+}
+
+#[test]
+fn an_evaluations_episode_that_the_quota_deletes_is_not_lost_for_the_audit() {
+    let mut r = replica(1);
+    let ids = put_one_of_each_use(&*r.store);
+    let end = ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None };
+    assert_eq!(r.state.apply(Term(1), &end), Applied::Yes);
+    for (quota, is_held) in [(1 << 20, true), (0, false)] {
+        Collector::default().step(&*r.store, &r.known(FIRST + 9 * DAY), &with_quota(quota), false).unwrap();
+        assert_eq!(r.held(&ids), [is_held; 3]);
+        assert!(audit(&[r.store.clone() as SharedStore], ids).unwrap().is_clean());
+    }
+}
+
+#[test]
+fn a_history_of_many_pages_shrinks_to_its_quota_and_goes_with_its_model() {
+    let mut r = replica(0);
+    let entry = |at| history::Entry { at: Timestamp(at), job: JOB, id: put(&*r.store, 10_000 + at), len_bytes: 64 };
+    let entries: Vec<_> = (0..40_000).map(entry).collect();
+    history::add(&*r.store, &entries).unwrap();
+    let mut collector = Collector::default();
+    let mut whole = |r: &Replica, quota| {
+        while !collector.step(&*r.store, &r.known(FIRST), &with_quota(quota), false).unwrap().wrapped {}
+    };
+    whole(&r, 35_000 * 64);
+    assert_eq!(history::oldest(&*r.store, Timestamp(0), 1).unwrap(), [entries[5000]]);
+    r.drop_model();
+    whole(&r, u64::MAX);
+    assert_eq!(history::size_bytes(&*r.store).unwrap(), 0);
+    assert_eq!(r.store.scan(Family::Rollouts, &[], None, 1).unwrap(), []);
+}
+
+#[test]
+fn a_dropped_model_leaves_nothing_within_the_time_that_users_are_told_even_after_a_restart() {
+    let mut r = replica(2);
+    let mut writer = files::FilesWriter::new(r.store.clone());
+    writer.begin("large", 1000).unwrap();
+    writer.append(&noise(3, 1000)).unwrap();
+    r.state.files.insert("large".into(), writer.finish().unwrap());
+    let upload = put_manifest_bytes(&*r.store, b"its entry is still to come").unwrap();
+    let now = FIRST + 2 * HOUR;
+    r.collect(&mut Collector::default(), &r.known(now));
+    // As a replica does when a step replaces them before the collector has seen them.
+    named::add(&*r.store, &model(), &r.weights[..1]).unwrap();
+    r.drop_model();
+
+    assert!(r.collect_until_freed(&mut Collector::starting_at(now, &config()), now), "the space is reclaimed");
+    assert_eq!(starling_storage::blobs::list_blobs(&*r.store, None, 99).unwrap(), [(upload.chunks[0], 26)]);
+    assert_eq!(r.store.list_files().unwrap(), []);
+    assert!(named::all(&*r.store).unwrap().is_empty());
+    let all = [r.consumed.clone(), r.unconsumed.clone()].concat();
+    assert_eq!(r.held(&all), [false; 6]);
+    assert!(audit(&[r.store.clone() as SharedStore], all).unwrap().is_clean());
+}
+
+#[test]
+fn a_task_set_that_is_uploaded_again_after_a_drop_waits_for_its_new_job() {
+    let mut r = replica(1);
+    let mut collector = Collector::default();
+    r.collect(&mut collector, &r.known(FIRST));
+    r.drop_model();
+    r.collect(&mut collector, &r.known(FIRST));
+    assert_eq!(put_manifest_bytes(&*r.store, &noise(1, 1000)).unwrap(), r.tasks);
+    r.collect_until_freed(&mut collector, FIRST);
+    assert!(r.has(&r.tasks) && !r.has(&r.weights[1]));
+}
+
+#[test]
+fn what_a_copy_shares_with_a_dropped_model_stays_while_the_node_has_no_state_of_the_copy() {
+    let mut r = replica(0);
+    let (name, copy) = ("copy".parse::<starling_protocol::ModelName>().unwrap(), Arc::new(r.state.clone()));
+    let mut collector = Collector::default();
+    let mut both = r.known(FIRST);
+    both.models.push((name.clone(), copy.clone()));
+    r.collect(&mut collector, &both);
+    r.drop_model();
+    for of_copy in [None, Some(Arc::default()), Some(copy)] {
+        for now in [FIRST, FIRST + DAY] {
+            let mut known = CollectorView { complete: false, ..r.known(now) };
+            known.models.extend(of_copy.clone().map(|state| (name.clone(), state)));
+            r.collect(&mut collector, &known);
+        }
+        assert!(r.has(&r.weights[0]));
+    }
+}
+
+#[test]
+fn what_a_state_stops_naming_goes_soon_unless_it_is_open_or_among_the_newest_versions() {
+    let mut r = replica(2);
+    let mut collector = Collector::default();
+    r.collect(&mut collector, &r.known(FIRST));
+    let config_file = r.state.files.remove("config.json").unwrap();
+    for now in [FIRST, FIRST + SPACE_FREED_WITHIN] {
+        r.collect(&mut collector, &CollectorView { in_use: vec![config_file.clone()], ..r.known(now) });
+    }
+    assert!(r.has(&config_file));
+    r.collect(&mut collector, &r.known(FIRST + SPACE_FREED_WITHIN + BEAT));
+    assert!(!r.has(&config_file) && r.has(&r.weights[1]) && r.has(&r.tasks));
 }

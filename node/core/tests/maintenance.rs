@@ -5,12 +5,12 @@ use crate::common::{TestKey, id, model};
 use crate::holders::{JOB, World, seal};
 use starling_core::maintenance::DrainError;
 use starling_core::rollouts::ReplicateError;
-use starling_protocol::Hash;
 use starling_protocol::record::{Intake, Role};
 use starling_protocol::wire::RolloutAnnouncement;
+use starling_protocol::{Hash, Timestamp};
 use starling_storage::blobs::has_blob;
 use starling_storage::quarantine::quarantined;
-use starling_storage::{Batch, Durability, Family, Store};
+use starling_storage::{Batch, Durability, Family, Store, history};
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -61,6 +61,24 @@ async fn a_copy_that_a_disk_lost_comes_back_without_any_change_of_membership() {
     }
     assert_eq!(world.fewest_copies(&ids), 1);
     world.until("two copies again", 60 * SECOND, |w| w.fewest_copies(&ids) == 2).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn what_one_holder_has_deleted_from_its_history_is_not_restored_by_another() {
+    let mut world = World::with_holders(2, Role::Witness).await;
+    let ids = world.acknowledge(0..20).await;
+    let entries: Vec<_> =
+        ids.iter().map(|id| history::Entry { at: Timestamp(1), job: JOB, id: *id, len_bytes: 1 }).collect();
+    for holder in [id(1), id(2)] {
+        history::add(&*world.stores[&holder], &entries).unwrap();
+    }
+    world.kill(id(1));
+    world.config.history_quota_bytes = 0;
+    world.start(id(1), Role::Witness).await;
+    sleep(300 * SECOND).await;
+    assert!(ids.iter().all(|rollout| world.holders_of(*rollout) == [id(2)]));
+    let status = world.core(id(2)).maintenance().status();
+    assert!(status.sweeps > 0 && status.rollouts_restored == 0, "{status:?}");
 }
 
 #[tokio::test(start_paused = true)]

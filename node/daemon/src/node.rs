@@ -7,6 +7,7 @@ use crate::metrics::Metrics;
 use crate::notify::Notifier;
 use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
+use crate::serving::model_choice::ModelChoice;
 use crate::serving::model_loading::Arrivals;
 use crate::waits::Waits;
 use parking_lot::Mutex;
@@ -36,6 +37,8 @@ pub struct Node {
     pub runner: Option<Runner>,
     /// The deployed agents that this node has unpacked, if it runs those.
     pub bundles: Option<Arc<Bundles>>,
+    /// The models for which its agent works.
+    pub(crate) model_choice: Arc<ModelChoice>,
     /// When the node gives compute.
     pub pauses: Arc<Pauses>,
     /// The node's tokens as a volunteer.
@@ -48,6 +51,8 @@ pub struct Node {
     /// The keys and tokens of the node's options.
     pub(crate) secrets: Arc<starling_agents::Secrets>,
     pub(crate) job_progress: Arc<ProgressCache>,
+    /// Held while a script's job chooses its model and is logged.
+    pub(crate) submissions: Arc<tokio::sync::Mutex<()>>,
     /// The progress of each set that is being tokenized.
     pub tokenizing: Arc<Mutex<BTreeMap<Hash, Loading>>>,
     /// What the node waits for, and since when.
@@ -62,7 +67,7 @@ pub struct Node {
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier, job_progress, data, secrets, engine
+    progress, notifier, job_progress, submissions, data, secrets, engine, model_choice
 );
 
 impl std::fmt::Debug for Node {

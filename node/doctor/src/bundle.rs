@@ -196,8 +196,8 @@ mod tests {
     use super::*;
     use starling_api::types::doctor::{Fault, Outcome};
     use starling_api::types::status::AgentsStatus;
+    use starling_protocol::PolicyVersion;
     use starling_protocol::status::{JobStatus, ModelStatus};
-    use starling_protocol::{JobId, PolicyVersion, Timestamp};
 
     #[test]
     fn a_report_is_a_zip_and_replaces_nothing() {
@@ -223,20 +223,7 @@ mod tests {
     #[test]
     fn of_the_status_only_numbers_and_own_sentences_remain() {
         let secret = || Some("SECRET".to_owned());
-        let job = JobStatus {
-            best: None,
-            settings: None,
-            job: JobId::default(),
-            name: "SECRET".into(),
-            steps: 1,
-            of: 2,
-            end: None,
-            failure: None,
-            evaluations: Vec::new(),
-            at: Timestamp(0),
-            callers: false,
-            group_size: 8,
-        };
+        let job = JobStatus { name: "SECRET".into(), steps: 1, of: 2, group_size: 8, ..JobStatus::default() };
         let (version, wait) = (Some(PolicyVersion(3)), Some("judges score: SECRET".into()));
         let model = ModelStatus { member: true, version, wait, jobs: vec![job], ..ModelStatus::default() };
         let aborted = [("exit".into(), 1)].into();

@@ -185,7 +185,7 @@ impl Episode {
         std::iter::once(self).chain(self.roles.learners().map(|(_, learner)| &**learner))
     }
 
-    fn has_completions(&self) -> bool {
+    pub(crate) fn has_completions(&self) -> bool {
         self.members().any(|member| member.state().tree.turns() > 0)
     }
 

@@ -402,6 +402,13 @@ impl Gateway {
         self.0.episodes().get(episode).is_some_and(|episode| episode.awaits_model())
     }
 
+    /// Whether a model has answered the episode's agent.
+    #[must_use]
+    pub fn has_completions(&self, episode: EpisodeId) -> bool {
+        let episode = self.0.episodes().get(episode);
+        episode.is_some_and(|episode| episode.has_completions())
+    }
+
     /// Gives up episodes whose lease is lost or whose agent has been silent for too long, and returns them; forgets
     /// those that were over long ago. The node calls it every few seconds.
     pub async fn reap(&self) -> Vec<EpisodeId> {

@@ -13,8 +13,8 @@ mod transcripts;
 
 use crate::model_source::ModelChoice;
 use crate::task_source::TaskSource;
-use crate::text_or_table::text_or_table;
-use anyhow::{Context, anyhow, bail};
+use crate::text_or_table::text_or_table_or_false;
+use anyhow::{Context, anyhow, bail, ensure};
 use serde::de::value::{MapAccessDeserializer, SeqAccessDeserializer};
 use serde::de::{DeserializeOwned, MapAccess, SeqAccess, Unexpected, Visitor};
 use serde::{Deserialize, Deserializer};
@@ -25,7 +25,7 @@ use starling_protocol::judge::{JudgeModel, JudgeSpec, JudgedBy};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::mix::TaskWeight;
 use starling_protocol::role::RoleSpec;
-use starling_protocol::script::ScriptSettings;
+use starling_protocol::script::{Clients, ScriptSettings};
 use starling_protocol::text_file::lookalike;
 use starling_protocol::timeline::HistoryRule;
 use starling_protocol::{ModelName, NodeId};
@@ -35,19 +35,21 @@ pub use algorithm::AlgorithmChoice;
 pub use episode::EpisodeTable;
 pub use learning_rate::default_learning_rate;
 pub use reading::{ReadJob, read_job};
-pub use resuming::{changes_of, resumed_spec};
+pub use resuming::{changes_of, differences, evaluation_spec, resumed_spec};
 pub use transcripts::TranscriptsChoice;
 
 /// The keys of `job.toml`.
 #[derive(Debug, Clone, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct JobFile {
-    /// A name for people.
+    /// A name for people; left out, the model's.
+    #[serde(default)]
     pub name: String,
     pub model: ModelChoice,
     /// Seed of task order and sampling.
     #[serde(default)]
     pub seed: u64,
+    #[serde(default)]
     pub steps: u64,
     /// Groups in a step.
     #[serde(default = "default_groups")]
@@ -94,6 +96,7 @@ pub struct JobFile {
     /// Conversations for supervised training, which runs before that on `tasks`.
     pub transcripts: Option<TranscriptsChoice>,
     /// The model that is distilled into this one.
+    #[serde(default, deserialize_with = "teacher")]
     pub teacher: Option<TeacherChoice>,
     #[serde(default)]
     pub evaluate: EvaluateTable,
@@ -117,6 +120,8 @@ pub struct JobFile {
     pub judges: Vec<JudgeTable>,
     /// How a Python script runs the episodes.
     pub script: Option<ScriptSettings>,
+    /// Which clients run the episodes of a script's job.
+    pub clients: Option<Clients>,
     /// Steps between two versions that are kept with their optimizer state.
     pub keep_every: Option<u64>,
     /// Whether the job takes over the state and the settings of its model's last job.
@@ -141,12 +146,11 @@ struct TeacherTable {
     alone: bool,
 }
 
-impl<'de> Deserialize<'de> for TeacherChoice {
-    fn deserialize<D: Deserializer<'de>>(d: D) -> Result<Self, D::Error> {
-        let from_text =
-            |name: &str| Ok(TeacherTable { model: ModelChoice::of_text(name)?, weight: one(), alone: false });
-        text_or_table(d, "a model's name, or a table with `model`", from_text).map(Self)
-    }
+/// `teacher = false` removes the teacher of a job that is resumed.
+fn teacher<'de, D: Deserializer<'de>>(d: D) -> Result<Option<TeacherChoice>, D::Error> {
+    let from_text = |name: &str| Ok(TeacherTable { model: ModelChoice::of_text(name)?, weight: one(), alone: false });
+    let table = text_or_table_or_false(d, "a model's name, a table with `model`, or false", from_text)?;
+    Ok(table.map(TeacherChoice))
 }
 
 /// `strangers`.
@@ -526,67 +530,38 @@ impl JobFile {
     fn with_keys(mut self, mut keys: serde_json::Value) -> anyhow::Result<Self> {
         json::remove_nulls(&mut keys);
         self.algorithm.fill_parts(self.base_algorithm(), &keys["algorithm"]).context("algorithm")?;
-        if self.resume {
-            self.named = resuming::named_in(keys);
+        ensure!(self.resume || !keys["steps"].is_null(), "missing field `steps`");
+        if keys["name"].is_null() {
+            self.name = self.model.name().to_string();
         }
+        self.named = resuming::named_in(keys);
         Ok(self)
     }
 
-    /// A job that trains nothing and evaluates `model` once, on one set.
-    #[must_use]
-    pub fn evaluation(
-        model: ModelName,
-        tasks: TaskSource,
-        samples: Option<u32>,
-        greedy: Option<u32>,
-        pass_reward: f32,
-    ) -> Self {
-        let evaluate = EvaluateTable { at_start: true, samples, greedy, pass_reward, ..EvaluateTable::default() };
-        let name = format!("evaluation on {tasks}");
-        let name = name[..name.floor_char_boundary(NAME_LEN_BYTES_MAX)].to_owned();
-        let set = TaskTable {
-            name: "tasks".into(),
-            weight: WeightChoice::default(),
-            train: tasks.clone(),
-            heldout: Some(tasks),
-            advantage: None,
-            scale: one(),
-            sampling: SetSampling::default(),
-        };
-        Self {
-            name,
-            model: ModelChoice::of_mesh(model),
-            seed: 0,
-            steps: 0,
-            groups_per_step: default_groups(),
-            group_size: default_group_size(),
-            collection: None,
-            staleness_max: None,
-            replication: default_replication(),
-            lease_ttl_s: default_lease(),
-            straggler_timeout_s: None,
-            draw_by_difficulty: false,
-            episode: Default::default(),
-            script: None,
-            keep_every: None,
-            resume: false,
-            named: resuming::Keys::new(),
-            optimizer_state_every: None,
-            sampling: SamplingTable::default(),
-            timelines: HistoryRule::default(),
-            trainer: TrainerTable::default(),
-            algorithm: AlgorithmChoice::default(),
-            tasks: Some(TasksChoice::Sets(vec![set])),
-            transcripts: None,
-            teacher: None,
-            share_gated_weights: false,
-            evaluate,
-            deployers: Vec::new(),
-            strangers: StrangersChoice::Off,
-            roles: BTreeMap::new(),
-            reward_weight: one(),
-            judges: Vec::new(),
+    /// A job that scores `model` on `tasks`, or else on the held-out tasks of the job that trained it. `keys` has `name`,
+    /// `model` and the settings that differ from that job's.
+    ///
+    /// # Errors
+    /// For a key that a job file could not have.
+    pub fn evaluation(mut keys: serde_json::Value, tasks: Option<TaskSource>) -> anyhow::Result<Self> {
+        keys["steps"] = 0.into();
+        let mut file = json::from_value(keys.clone())?.with_keys(keys)?;
+        if let Some(tasks) = tasks {
+            let name = format!("evaluation on {tasks}");
+            name[..name.floor_char_boundary(NAME_LEN_BYTES_MAX)].clone_into(&mut file.name);
+            let set = TaskTable {
+                name: "tasks".into(),
+                weight: WeightChoice::default(),
+                train: tasks.clone(),
+                heldout: Some(tasks),
+                advantage: None,
+                scale: one(),
+                sampling: SetSampling::default(),
+            };
+            file.tasks = Some(TasksChoice::Sets(vec![set]));
+            file.named.extend([("tasks".into(), serde_json::json!([{}])), ("name".into(), file.name.clone().into())]);
         }
+        Ok(file)
     }
 }
 

@@ -27,12 +27,21 @@ pub struct ModelChoice(ModelTable);
 #[serde(deny_unknown_fields)]
 struct ModelTable {
     name: ModelName,
+    version: Option<VersionName>,
     path: Option<PathBuf>,
     from: Option<ModelOrigin>,
     adapter: Option<PathBuf>,
     quantize: Option<Quantization>,
     #[serde(default)]
     image_processor: serde_json::Map<String, serde_json::Value>,
+}
+
+/// A step's number, or a word such as `best`.
+#[derive(Debug, Clone, Deserialize)]
+#[serde(untagged, expecting = "a step's number, or a name such as \"best\"")]
+enum VersionName {
+    Step(u64),
+    Word(String),
 }
 
 impl<'de> Deserialize<'de> for ModelChoice {
@@ -50,18 +59,23 @@ pub struct HubParts {
 }
 
 impl ModelChoice {
-    /// A name on the Hub, which is also the name in the mesh, or a name in the mesh.
+    /// A name on the Hub, which is also the name in the mesh, or a model or job of the mesh, perhaps with `@VERSION`.
     pub(crate) fn of_text(text: &str) -> Result<Self, String> {
+        let mut version = None;
         let (name, path) = match HubName::of_model(text) {
             Some(hub) => (hub.repository(), Some(text.into())),
             None if text.contains('/') => {
                 return Err(format!("expected a name, got the path {text:?}: write {{ name = …, path = {text:?} }}"));
             }
-            None => (text.to_owned(), None),
+            None => {
+                version = text.split_once('@').map(|(_, version)| VersionName::Word(version.into()));
+                (text.split('@').next().unwrap_or(text).to_owned(), None)
+            }
         };
         let name = ModelName::new(name).map_err(|e| e.to_string())?;
         Ok(Self(ModelTable {
             name,
+            version,
             path,
             from: None,
             adapter: None,
@@ -70,27 +84,25 @@ impl ModelChoice {
         }))
     }
 
-    /// A model that the mesh has.
-    pub(crate) fn of_mesh(name: ModelName) -> Self {
-        Self(ModelTable {
-            name,
-            path: None,
-            from: Some(ModelOrigin::Mesh),
-            adapter: None,
-            quantize: None,
-            image_processor: serde_json::Map::new(),
-        })
-    }
-
     pub(crate) fn name(&self) -> &ModelName {
         &self.0.name
     }
 
     /// Finds the model's files, relative to `base`. `field` is the key that named it.
     pub(crate) fn locate(self, base: &Path, field: &str) -> anyhow::Result<(ModelSource, HubParts)> {
-        let ModelTable { name, path, from, adapter, quantize, image_processor } = self.0;
+        let ModelTable { name, version, path, from, adapter, quantize, image_processor } = self.0;
+        let version = version.map(|version| match version {
+            VersionName::Step(step) => step.to_string(),
+            VersionName::Word(word) => word,
+        });
+        let is_of_mesh = path.is_none() && adapter.is_none() && from != Some(ModelOrigin::Embedded);
+        ensure!(
+            version.is_none() || is_of_mesh,
+            "{field}.version: expected none, as only the mesh's models have versions"
+        );
+        let from = from.or(version.as_ref().map(|_| ModelOrigin::Mesh));
         let (mut source, mut hub) =
-            (ModelSource { from, quantize, image_processor, ..ModelSource::named(name) }, HubParts::default());
+            (ModelSource { version, from, quantize, image_processor, ..ModelSource::named(name) }, HubParts::default());
         let place = |key: &str, path: &Path, base: &Path| -> anyhow::Result<_> {
             Ok(match HubName::of_model_in_path(path, base).with_context(|| format!("{field}.{key}"))? {
                 Some(name) => (None, Some(name)),

@@ -7,7 +7,7 @@ use starling_api::types::models::{ModelChange, ModelEntry};
 use starling_api::units::short;
 use starling_protocol::ModelName;
 
-/// `NAME`, or `NAME@VERSION` with a version's number or a pin.
+/// A model or a job as `NAME`, or as `NAME@VERSION` with a step, `best`, `peak` or a pin.
 #[derive(Clone, Debug)]
 pub struct ModelVersion {
     pub model: ModelName,
@@ -42,24 +42,29 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     })
 }
 
-/// `model move`, `upgrade`, `copy` and `drop`, and `checkpoint pin` and `unpin`.
+/// `model move`, `use`, `copy` and `drop`, and `checkpoint pin` and `unpin`.
 ///
 /// # Errors
 /// When no node runs, or the model's leader refuses, with its reason.
 pub async fn change(client: &AdminClient, model: &ModelName, change: ModelChange, json: bool) -> anyhow::Result<()> {
     let route = routes::CHANGE_MODEL.at(model);
     let changed = match change {
-        ModelChange::Copy { .. } | ModelChange::Pin { .. } => {
+        ModelChange::Copy { .. } | ModelChange::Pin { .. } | ModelChange::Use { .. } => {
             client.call_long(route, &change, || "it has two nodes hold the version's weights".into()).await?
         }
         _ => client.call(route, &change).await?,
     };
-    let version = changed.version.unwrap_or_default();
+    let (model, version) = (&changed.model, changed.version.unwrap_or_default());
+    let version = changed
+        .step
+        .as_ref()
+        .map_or(format!("version v{version}"), |at| format!("step {} of job {}", at.step, at.job.short()));
     print(json, &changed, || match &change {
-        ModelChange::Copy { name, .. } => format!("{name} is a copy of version {version} of {model}"),
-        ModelChange::Pin { name, .. } => format!("version {version} is pinned as {model}@{name}"),
-        ModelChange::Unpin(name) => format!("version {version} is no longer pinned as {model}@{name}"),
-        ModelChange::Drop => format!("{model} is dropped"),
+        ModelChange::Copy { name, .. } => format!("{name} is a copy of {model} at {version}"),
+        ModelChange::Use { .. } => format!("{model} serves {version}"),
+        ModelChange::Pin { name, .. } => format!("{version} is pinned as {model}@{name}"),
+        ModelChange::Unpin(name) => format!("{version} is no longer pinned as {model}@{name}"),
+        ModelChange::Drop => format!("{model} is dropped\n{}", super::store::when_space_returns()),
         ModelChange::Move(to) if to.is_empty() => format!("{model} goes to all servers"),
         ModelChange::Move(to) => format!("{model} goes to {}", to.join(", ")),
     })

@@ -262,7 +262,6 @@ mod tests {
     use super::*;
     use starling_api::types::status::RelayedMember;
     use starling_api::types::waits::Reason;
-    use starling_protocol::JobId;
     use starling_protocol::control::JobEnd;
 
     #[test]
@@ -289,20 +288,7 @@ mod tests {
             aborted(&[("agent".into(), 112), ("time_limit".into(), 1)].into()),
             ", aborted: 112 agent, 1 time limit"
         );
-        let job = |name: &str, of, end| JobStatus {
-            best: None,
-            settings: None,
-            job: JobId::default(),
-            name: name.into(),
-            steps: 1,
-            of,
-            end,
-            failure: None,
-            evaluations: Vec::new(),
-            at: Timestamp(0),
-            callers: false,
-            group_size: 8,
-        };
+        let job = |name: &str, of, end| JobStatus { name: name.into(), steps: 1, of, end, ..JobStatus::default() };
         let all = [
             job("a", 3, Some(JobEnd::Finished)),
             job("b", 1, Some(JobEnd::Stopped)),

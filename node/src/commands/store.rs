@@ -7,10 +7,11 @@ use starling_api::data_dir::DataDir;
 use starling_api::print;
 use starling_api::progress::Progress;
 use starling_api::routes;
-use starling_api::units::show_bytes;
+use starling_api::units::{show_bytes, show_length};
 use starling_bootstrap::identity::Ed25519Verifier;
 use starling_core::consensus::{self, stored_member_count, stored_states};
-use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig};
+use starling_core::maintenance::{Collected, Collector, CollectorView, MaintenanceConfig, SPACE_FREED_WITHIN};
+use starling_daemon::config::retention::Retention;
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
@@ -18,7 +19,7 @@ use starling_protocol::words::count;
 use starling_storage::blobs::has_blob;
 use starling_storage::schema::FORMAT_VERSION;
 use starling_storage::stat::stat as look;
-use starling_storage::{RocksOptions, RocksStore, SharedStore, Store, StoreError, quarantine};
+use starling_storage::{RocksOptions, RocksStore, SharedStore, Store, StoreError, quarantine, unreclaimed};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::time::Duration;
@@ -135,7 +136,7 @@ pub fn upgrade(data: &DataDir, json: bool) -> anyhow::Result<()> {
 ///
 /// # Errors
 /// When the store cannot be opened or written.
-pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) -> anyhow::Result<()> {
+pub fn gc(data: &DataDir, retention: Retention, orphans: bool, json: bool) -> anyhow::Result<()> {
     let store = open(data)?;
     let before = store.size_bytes()?;
     let states = stored_states(&store).context("cannot read the models' states")?;
@@ -147,7 +148,7 @@ pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) ->
         complete: orphans,
         now: starling_api::wall_clock(),
     };
-    let config = MaintenanceConfig { rollouts_kept, orphans_kept: Duration::ZERO, ..MaintenanceConfig::default() };
+    let config = MaintenanceConfig { orphans_kept: Duration::ZERO, ..retention.maintenance(data.path(), None) };
     let mut collector = Collector::default();
     let mut sum = Collected::default();
     while !sum.wrapped {
@@ -160,6 +161,7 @@ pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) ->
     let set_aside = quarantine::quarantined(&*store)?.len();
     quarantine::empty(&*store)?;
     store.reclaim().context("cannot free the disk space")?;
+    unreclaimed::set(&*store, 0)?;
     let after = store.size_bytes()?;
     let v = json!({
         "rollouts": sum.rollouts, "blobs": sum.blobs, "blob_bytes": sum.blob_bytes, "quarantined": set_aside,
@@ -176,6 +178,12 @@ pub fn gc(data: &DataDir, rollouts_kept: Duration, orphans: bool, json: bool) ->
             show_bytes(before)
         )
     })
+}
+
+/// What a command that deletes a run or a model says about the disk.
+pub(crate) fn when_space_returns() -> String {
+    let within = show_length(SPACE_FREED_WITHIN);
+    format!("running nodes free its disk space within {within}; on a stopped node, `starling store gc` does")
 }
 
 /// Opens a stopped node's store for writing; never creates one.
@@ -225,8 +233,9 @@ fn needed(model: &ModelName, s: &ModelState) -> Vec<(String, Manifest)> {
 mod tests {
     use super::*;
     use starling_fixtures::noise;
+    use starling_protocol::{JobId, Timestamp};
     use starling_storage::blobs::{get_blob, put_blob, put_manifest_bytes};
-    use starling_storage::{Batch, Durability, Family, MemoryStore};
+    use starling_storage::{Batch, Durability, Family, MemoryStore, history, rollouts};
 
     fn data() -> (tempfile::TempDir, DataDir) {
         let dir = tempfile::tempdir().unwrap();
@@ -244,7 +253,7 @@ mod tests {
         assert!(err.starts_with("there is no store at"), "{err}");
         assert!(!data.store().exists());
         let _running = RocksStore::open(data.store(), &RocksOptions::default()).unwrap();
-        for err in [fsck(&data, true).unwrap_err(), gc(&data, Duration::ZERO, false, true).unwrap_err()] {
+        for err in [fsck(&data, true).unwrap_err(), gc(&data, Retention::default(), false, true).unwrap_err()] {
             let err = format!("{err:#}");
             assert!(err.starts_with("stop the node first") && err.contains("is open elsewhere"), "{err}");
         }
@@ -267,10 +276,32 @@ mod tests {
         }
         assert_eq!(code(fsck(&data, true).unwrap()), code(ExitCode::FAILURE));
         assert_eq!(code(fsck(&data, true).unwrap()), code(ExitCode::SUCCESS));
-        gc(&data, Duration::ZERO, true, true).unwrap();
+        gc(&data, Retention::default(), true, true).unwrap();
         let store = RocksStore::open(data.store(), &RocksOptions::default()).unwrap();
         assert_eq!(get_blob(&store, hash).unwrap(), None);
         assert_eq!(quarantine::quarantined(&store).unwrap(), []);
+    }
+
+    #[test]
+    fn gc_keeps_the_newest_episodes_that_the_remembered_quota_has_room_for() {
+        let (_dir, data) = data();
+        let job = JobId([1; 16]);
+        let ids = {
+            let store = RocksStore::open(data.store(), &RocksOptions::default()).unwrap();
+            [1, 2, 3].map(|at| {
+                let id = rollouts::put_envelopes(&store, &[(&noise(at, 1024), job)], Durability::Synced).unwrap()[0];
+                history::add(&store, &[history::Entry { at: Timestamp(at), job, id, len_bytes: 1024 }]).unwrap();
+                id
+            })
+        };
+        let held_after_gc = || {
+            gc(&data, Retention::choose(None, None, data.path()).unwrap(), false, true).unwrap();
+            let store = RocksStore::open(data.store(), &RocksOptions::default()).unwrap();
+            ids.map(|id| rollouts::has_rollout(&store, id).unwrap())
+        };
+        assert_eq!(held_after_gc(), [true; 3]);
+        Retention::choose(Some("2KiB"), None, data.path()).unwrap().remember(&data).unwrap();
+        assert_eq!(held_after_gc(), [false, true, true]);
     }
 
     #[test]

@@ -163,12 +163,11 @@ impl Watch {
 
     fn on_steps(&mut self, steps: &[StepSummary]) {
         for s in steps {
-            let version = s.version.steps();
+            let version = s.step;
             if version <= self.steps() {
                 continue;
             }
-            // The model is new, so its versions count the job's steps.
-            let step = Step::read(version, s, self.submitted);
+            let step = Step::read(s, self.submitted);
             if let Some(k) = &mut self.kill
                 && version > k.version
                 && k.recovery_ms.is_none()

@@ -31,7 +31,7 @@ pub(super) struct HeldOut {
 /// The evaluations of a set; sampled episodes go first, greedy ones count where there are no others.
 pub(super) fn held_out(history: &JobHistory, set: &str) -> Vec<HeldOut> {
     let of = |e: &starling_protocol::control::EvaluationCompleted| {
-        let step = history.step_of(e);
+        let step = e.step;
         let score = e.scores.get(set)?;
         match (score.samples, score.greedy_samples) {
             (0, 0) => None,

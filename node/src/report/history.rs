@@ -4,7 +4,6 @@ use super::series::Sample;
 use serde::Serialize;
 use starling_api::step_notices::{self, Learned};
 use starling_api::types::jobs::Job;
-use starling_protocol::assignment::EvalPhase;
 use starling_protocol::control::EvaluationCompleted;
 use starling_protocol::step::{StepMetrics, StepSummary};
 use starling_protocol::{Term, Timestamp};
@@ -19,7 +18,7 @@ const TEACHER_KL: &str = "train/teacher_kl";
 pub(crate) struct Step {
     /// Its number in the job, from 1.
     pub(crate) step: u64,
-    /// Number of steps that made the model's version.
+    /// The number by which commands take its weights, which is the step's.
     pub(crate) version: u64,
     /// The leader's term.
     pub(crate) term: u64,
@@ -33,11 +32,11 @@ pub(crate) struct Step {
 
 impl Step {
     /// A step from a node's list of steps; `submitted` is the time of the job's submission.
-    pub(crate) fn read(step: u64, summary: &StepSummary, submitted: Timestamp) -> Self {
+    pub(crate) fn read(summary: &StepSummary, submitted: Timestamp) -> Self {
         let reward = summary.metrics.reward.iter().filter(|(_, mean)| mean.is_finite());
         Self {
-            step,
-            version: summary.version.steps(),
+            step: summary.step,
+            version: summary.step,
             term: summary.term.0,
             at_s: summary.at.since(submitted).as_secs_f64(),
             reward: reward.map(|(set, mean)| (set.clone(), *mean)).collect(),
@@ -87,7 +86,7 @@ impl JobHistory {
     pub(crate) fn read(job: &Job, steps: &[StepSummary]) -> Self {
         let of_job = steps.iter().filter(|step| step.job == job.job);
         Self {
-            steps: (1..).zip(of_job).map(|(i, step)| Step::read(i, step, job.submitted)).collect(),
+            steps: of_job.map(|step| Step::read(step, job.submitted)).collect(),
             of: job.of,
             group_size: job.group_size.map(u64::from),
             evaluations: job.evaluations.clone(),
@@ -141,14 +140,10 @@ impl JobHistory {
         for e in &self.evaluations {
             for (tag, value) in e.scores.values().flat_map(|it| [(LOSS, it.loss), (TEACHER_KL, it.teacher_kl)]) {
                 if let Some(value) = value {
-                    all.entry(tag.into()).or_default().held_out.push(Sample {
-                        step: self.step_of(e),
-                        value,
-                        episodes: 1,
-                    });
+                    all.entry(tag.into()).or_default().held_out.push(Sample { step: e.step, value, episodes: 1 });
                 }
             }
-            for (tag, sample) in e.scores.values().flat_map(|score| samples(self.step_of(e), score.series())) {
+            for (tag, sample) in e.scores.values().flat_map(|score| samples(e.step, score.series())) {
                 all.entry(tag).or_default().held_out.push(sample);
             }
         }
@@ -158,15 +153,6 @@ impl JobHistory {
             !is_of_episodes || means.steps.iter().chain(&means.held_out).any(|sample| sample.value > 0.0)
         });
         all
-    }
-
-    /// The step after which an evaluation took place.
-    pub(crate) fn step_of(&self, evaluation: &EvaluationCompleted) -> u64 {
-        match evaluation.phase {
-            EvalPhase::Start => 0,
-            EvalPhase::Step(step) => step,
-            EvalPhase::End => self.last(),
-        }
     }
 
     /// The number of the last committed step; 0 before the first.
@@ -196,7 +182,7 @@ pub(crate) mod tests {
 
     /// Step `number` with such metrics.
     pub(crate) fn step(number: u64, changed: &Value) -> Step {
-        Step::read(number, &StepSummary { metrics: metrics(changed), ..examples::step(1, number) }, Timestamp(0))
+        Step::read(&StepSummary { metrics: metrics(changed), ..examples::step(1, number) }, Timestamp(0))
     }
 
     /// A task set's name, and its reward at a share of the job's way.
@@ -245,6 +231,7 @@ pub(crate) mod tests {
         let step = |job: u8, version: u64, term: u64| {
             let metrics = metrics(&json!({ "reward": { "x": null } }));
             StepSummary {
+                step: version - u64::from(job - 1),
                 term: Term(term),
                 at: Timestamp(5000 + 500 * version),
                 metrics,
@@ -254,7 +241,7 @@ pub(crate) mod tests {
         let got = JobHistory::read(&job, &[step(1, 1, 1), step(2, 2, 1), step(2, 3, 1), step(2, 4, 3)]);
         assert_eq!(
             got.steps.iter().map(|s| (s.step, s.version, s.at_s)).collect::<Vec<_>>(),
-            [(1, 2, 1.0), (2, 3, 1.5), (3, 4, 2.0)]
+            [(1, 1, 1.0), (2, 2, 1.5), (3, 3, 2.0)]
         );
         assert_eq!(got.terms(), [(Term(1), 1, 2), (Term(3), 3, 3)]);
         assert!(got.sets().is_empty(), "a reward that is no number is none");

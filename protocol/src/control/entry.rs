@@ -141,6 +141,20 @@ pub enum ControlEntry {
         /// The node at which somebody stopped it.
         by: NodeId,
     },
+    /// The leader begins a job, before its first episode.
+    JobStarted {
+        /// The job, which must be the first that is not over.
+        job: JobId,
+        /// The record of its first version, if the model serves other weights than those that the job names.
+        restart: Option<Box<StepCommitted>>,
+        /// The nodes that hold the optimizer state which the job takes over; empty if there is none, or it is lost.
+        optimizer_holders: Vec<NodeId>,
+    },
+    /// A run that is over is deleted with all that it keeps.
+    RunDeleted {
+        /// One of its jobs.
+        job: JobId,
+    },
 }
 
 impl Text for ControlEntry {}
@@ -153,6 +167,15 @@ impl ControlEntry {
             Self::JobSubmitted { spec, .. } => spec.submitted_by,
             Self::JobEnded { by, .. } => *by,
             Self::VersionPinned { pin: Some(pin), .. } => pin.pinned_by,
+            _ => None,
+        }
+    }
+
+    /// The record of the version that the entry makes, if it is applied.
+    #[must_use]
+    pub fn into_step(self) -> Option<StepCommitted> {
+        match self {
+            Self::StepCommitted(step) | Self::JobStarted { restart: Some(step), .. } => Some(*step),
             _ => None,
         }
     }
@@ -195,10 +218,13 @@ impl ControlEntry {
             let beyond = v > fork && v.mark() == u64::from(before.mark());
             if beyond { branch.version(v.steps()) } else { v }
         };
+        let renumbered = |step: Box<StepCommitted>| {
+            Box::new(StepCommitted { parent: renumber(step.parent), version: renumber(step.version), ..*step })
+        };
         match self {
-            Self::StepCommitted(mut step) => {
-                (step.parent, step.version) = (renumber(step.parent), renumber(step.version));
-                Self::StepCommitted(step)
+            Self::StepCommitted(step) => Self::StepCommitted(renumbered(step)),
+            Self::JobStarted { job, restart, optimizer_holders } => {
+                Self::JobStarted { job, restart: restart.map(renumbered), optimizer_holders }
             }
             Self::EvaluationCompleted(e) => {
                 Self::EvaluationCompleted(EvaluationCompleted { version: renumber(e.version), ..e })

@@ -292,7 +292,8 @@ impl Ledger {
         !planted::has(Bug::AdmitStale)
             && oldest.is_some_and(|oldest| {
                 let staleness = self.lineage.staleness(self.version, oldest);
-                staleness.is_none_or(|staleness| staleness > u64::from(self.job.spec.staleness_max))
+                let bound = self.versions_since_start().min(self.job.spec.staleness_max.into());
+                staleness.is_none_or(|staleness| staleness > bound)
             })
     }
 }

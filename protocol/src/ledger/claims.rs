@@ -310,7 +310,8 @@ impl Ledger {
                 Some((group.set, group.position, group.timed_out_groups))
             }
         };
-        let source = ("starling/episode-seed/1", spec.seed, self.version, slot.purpose, place, slot.attempt);
+        // The run's step stands for the version, so that a run repeats whatever its model did before.
+        let source = ("starling/episode-seed/1", spec.seed, self.job.run_steps(), slot.purpose, place, slot.attempt);
         let hash = Hash::of(&encode(&source));
         Some(u64::from_le_bytes(std::array::from_fn(|at| hash.0[at])))
     }

@@ -56,13 +56,14 @@ impl Ledger {
     pub fn finished_evaluation(&self) -> Option<EvaluationCompleted> {
         let evaluation = self.evaluation.as_ref().filter(|evaluation| evaluation.is_finished())?;
         let spec = &self.job.spec;
-        let scores =
-            spec.tasks.iter().enumerate().map(|(number, set)| (set.name.clone(), evaluation.score(&self.job, number)));
+        let held_out = spec.tasks.iter().enumerate().filter(|(_, set)| set.heldout.is_some());
+        let scores = held_out.map(|(number, set)| (set.name.clone(), evaluation.score(&self.job, number)));
         Some(EvaluationCompleted {
             job: self.job.job,
             phase: evaluation.phase(),
             version: self.version,
             scores: scores.collect(),
+            step: self.job.run_steps(),
         })
     }
 

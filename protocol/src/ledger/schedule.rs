@@ -117,7 +117,12 @@ impl Ledger {
     /// The oldest version whose tokens will still be fresh once the model has made `steps` steps.
     pub(super) fn oldest_version_after(&self, steps: u64) -> PolicyVersion {
         let slack = (self.version.steps() + u64::from(self.job.spec.staleness_max)).saturating_sub(steps);
-        self.lineage.back(self.version, slack)
+        self.lineage.back(self.version, slack.min(self.versions_since_start()))
+    }
+
+    /// The number of versions since the job's first. Tokens of earlier ones may be another run's.
+    pub(super) fn versions_since_start(&self) -> u64 {
+        self.version.steps().saturating_sub(self.job.started.map_or(0, |start| start.version))
     }
 
     /// Notes that the agent of an invited client still runs: it gets tokens, waits for the model or uses a tool.

@@ -76,6 +76,8 @@ pub enum Ask {
     },
     /// To the leader of two voters: I am stopping, so go on without my vote.
     Resign,
+    /// Store the summaries of this run's steps as a blob, since your branch is going to end.
+    StepsOfRun(JobId),
 }
 
 impl Ask {
@@ -86,7 +88,7 @@ impl Ask {
             self,
             Self::Propose { .. }
                 | Self::Job(
-                    JobAsk::Claim { .. } | JobAsk::ClaimForTask | JobAsk::ClaimGroup | JobAsk::Collection { .. }
+                    JobAsk::Claim { .. } | JobAsk::ClaimForTask | JobAsk::ClaimGroup(_) | JobAsk::Collection { .. }
                 )
         )
     }
@@ -106,8 +108,8 @@ pub enum JobAsk {
         /// The leases of running episodes, to renew. A leader that did not give them takes them over where it can, if a
         /// former one signed them.
         running: Vec<SignedLease>,
-        /// Whether the new episodes are to run deployed agents. Then there are none while no agent is deployed.
-        deployed: bool,
+        /// The code that is to run the new episodes.
+        code: AgentCode,
         /// The caller's `--time-limit` in seconds, or 0 if it starts no agents.
         time_limit_s: Option<u32>,
     },
@@ -161,9 +163,20 @@ pub enum JobAsk {
         /// The episode, if it goes on with another server.
         continued: Option<EpisodeId>,
     },
-    /// Give me all episodes of one group. Only the first assignment has the task's line. An untrusted node gets a single
-    /// episode.
-    ClaimGroup,
+    /// Give me all episodes of one group of this job. Only the first assignment has the task's line. An untrusted node
+    /// gets a single episode.
+    ClaimGroup(JobId),
+}
+
+/// The code for which a client claims episodes.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub enum AgentCode {
+    /// An agent of the client's own, which knows nothing of the job.
+    Own,
+    /// The bundle that the leader offers. There are no episodes while it offers none.
+    Deployed,
+    /// A script or another program that names this job.
+    OfJob(JobId),
 }
 
 /// Why a claim brought fewer episodes than wanted: whoever waits says for what.
@@ -207,6 +220,8 @@ pub enum WaitReason {
     EvaluationOfInvited,
     /// The job trains on transcripts, and has no episodes.
     Supervised,
+    /// The job is a script's, and the caller would run other code.
+    OfScript,
 }
 
 /// State of one member of a group that may have lost its quorum for good.
@@ -268,4 +283,6 @@ pub enum LeaderReply {
     TaskLine(serde_bytes::ByteBuf),
     /// Answer to [`Ask::Meet`]; `None` from a node that has no history of the model.
     Summary(Option<Box<BranchSummary>>),
+    /// Answer to [`Ask::StepsOfRun`].
+    StepsOfRun(crate::manifest::Manifest),
 }

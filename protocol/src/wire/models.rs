@@ -1,12 +1,14 @@
 //! Questions to any node about the mesh and its models: [`ModelsCall`] → [`ModelsReply`].
 
 use super::episodes::{EpisodesCall, EpisodesReply};
+use super::history::{HistoryCall, HistoryReply};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
-use crate::resume::{ModelSeed, ResumePoint};
+use crate::resume::ModelSeed;
 use crate::roster::{Roster, SignedDecision, Strangers};
-use crate::status::{Blocker, JobStatus};
+use crate::script::JobAgents;
+use crate::status::Blocker;
 use crate::step::StepSummary;
 use crate::time::Timestamp;
 use crate::volunteers::{CreditPage, Volunteers};
@@ -28,6 +30,8 @@ pub struct ModelAnnouncement {
     pub version: PolicyVersion,
     /// The job that runs; `None` between jobs.
     pub running_job: Option<JobId>,
+    /// The id of that job's run, by which users know it.
+    pub running_run: Option<JobId>,
     /// Whether the model was given up; its name stays taken.
     pub dropped: bool,
     /// The sender's [`Roster::revision`]: whoever has an older one asks for it.
@@ -49,6 +53,12 @@ pub struct ModelAnnouncement {
     /// The number of entries that the sender's log has had.
     #[serde(default)]
     pub log_len: u64,
+    /// The agents that get the running job's episodes.
+    #[serde(default)]
+    pub agents: JobAgents,
+    /// The model from whose training this one was forked.
+    #[serde(default)]
+    pub fork_of: Option<ModelName>,
 }
 
 impl ModelAnnouncement {
@@ -104,14 +114,14 @@ pub enum ModelsCall {
         /// The question.
         call: EpisodesCall,
     },
-    /// Which jobs has this model had? It may have been dropped.
-    Jobs(ModelName),
-    /// What is kept of the training that made a version?
-    ResumePoint {
-        /// The model that has the version.
+    /// A question about a model's runs.
+    History {
+        /// The model whose runs are meant.
         model: ModelName,
-        /// The version from which training would go on.
-        version: PolicyVersion,
+        /// The question.
+        call: HistoryCall,
+        /// Whether only the leader may reply, once it has applied all that was logged.
+        is_latest: bool,
     },
     /// Create this model for me, since I am not a server.
     Create(Box<ModelSeed>),
@@ -142,12 +152,8 @@ pub struct ModelsReply {
     pub credit: Option<CreditPage>,
     /// To [`ModelsCall::Episodes`].
     pub episodes: EpisodesReply,
-    /// To [`ModelsCall::Jobs`].
-    pub jobs: Vec<JobStatus>,
-    /// To [`ModelsCall::ResumePoint`], if a job made the version.
-    pub resume_point: Option<Box<ResumePoint>>,
-    /// To [`ModelsCall::ResumePoint`]: whether the leader is still saving the optimizer's state.
-    pub is_saving: bool,
+    /// To [`ModelsCall::History`].
+    pub history: HistoryReply,
     /// To [`ModelsCall::Create`]: why the model was not created.
     pub refusal: Option<String>,
 }

@@ -106,20 +106,7 @@ fn a_task_that_the_jobs_order_has_not_come_to_is_not_adopted() {
     let mut wide = spec();
     wide.tasks.truncate(1);
     let tasks = || vec![support::tasks("t", 100)];
-    let job = JobState {
-        job: JobId([9; 16]),
-        sets: vec![],
-        spec: wide,
-        at: Timestamp(0),
-        steps: 0,
-        evaluations: Vec::new(),
-        end: None,
-        failure: None,
-        stopped_by: None,
-        rate_factor: None,
-        difficulties: Vec::new(),
-        lowest_rewards: Default::default(),
-    };
+    let job = JobState::new(JobId([9; 16]), wide, Timestamp(0));
     let mut old = Ledger::new(job.clone(), Term(3), PolicyVersion(0), tasks());
     let given = old.handle_claim(Timestamp(0), ALICE, 8, 0, &[]).assignments;
     let mut l = Ledger::new(job, Term(4), PolicyVersion(0), tasks());

@@ -4,6 +4,7 @@ use super::support::{ALICE, claim, ledger, ledger_of_job, next_ledger, renew, ro
 use starling_protocol::JobId;
 use starling_protocol::assignment::Assignment;
 use starling_protocol::cause::AbortKind;
+use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::credit::Credit;
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::job::{EvaluateSpec, JobSpec};
@@ -209,6 +210,11 @@ fn a_failure_ranks_below_a_finished_episode_whatever_that_one_earned() {
     }
 }
 
+fn best_step(job: &JobState) -> u64 {
+    let model = ModelState { jobs: vec![job.clone()], ..ModelState::default() };
+    model.run(job.job).unwrap().best_step().unwrap()
+}
+
 #[test]
 fn a_version_wins_neither_by_crashing_its_agent_nor_by_unscored_answers() {
     for (right, end) in [(1.0, EpisodeEnd::Error), (1.0, EpisodeEnd::Done), (-1.0, EpisodeEnd::Error)] {
@@ -226,7 +232,7 @@ fn a_version_wins_neither_by_crashing_its_agent_nor_by_unscored_answers() {
             });
             train(&mut ledger, right);
         }
-        assert_eq!(ledger.job().best_evaluation().unwrap().version.steps(), 1, "{right} {end:?}");
+        assert_eq!(best_step(ledger.job()), 1, "{right} {end:?}");
     }
 }
 
@@ -237,9 +243,9 @@ fn evaluations_that_were_stored_without_their_unscored_episodes_keep_their_best(
     train(&mut ledger, 1.0);
     evaluate(&mut ledger, |it| Ok(if it.task.index == 0 { rollout(it, 1.0) } else { unscored(it, EpisodeEnd::Done) }));
     let mut job = ledger.job().clone();
-    assert_eq!(job.best_evaluation().unwrap().version.steps(), 0);
+    assert_eq!(best_step(&job), 0);
     job.evaluations.iter_mut().flat_map(|it| it.scores.values_mut()).for_each(|score| score.mean_with_unscored = None);
-    assert_eq!(job.best_evaluation().unwrap().version.steps(), 1);
+    assert_eq!(best_step(&job), 1);
 }
 
 #[test]
@@ -254,7 +260,7 @@ fn versions_are_compared_with_one_limit_reward() {
     train(&mut ledger, -9.0);
     let second = evaluate(&mut ledger, run(0.6));
     assert!(second.mean < first.mean);
-    assert_eq!(ledger.job().best_evaluation().unwrap().version.steps(), 1);
+    assert_eq!(best_step(ledger.job()), 1);
 }
 
 #[test]

@@ -2,12 +2,14 @@
 
 use super::support::{self, ALICE, BOB, claim, renew, rollout, spec};
 use starling_protocol::assignment::{Assignment, HeldLease};
-use starling_protocol::control::JobState;
+use starling_protocol::control::{Applied, ControlEntry, JobEnd, JobState, ModelState};
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, ClaimReply, Ledger, Surplus, TrainingBatch, continuing};
+use starling_protocol::ledger::{Admission, ClaimReply, Ledger, Surplus, TrainingBatch};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::mix::SetProgress;
+use starling_protocol::resume::Resumed;
 use starling_protocol::rollout::VerifiedRollout;
+use starling_protocol::run::Start;
 use starling_protocol::task::TaskOrder;
 use starling_protocol::{JobId, NodeId, PolicyVersion, Term, Timestamp};
 use std::collections::BTreeMap;
@@ -24,21 +26,7 @@ struct Job {
 impl Job {
     fn new(mut spec: JobSpec, tasks: &[u32]) -> Self {
         spec.tasks.truncate(tasks.len());
-        let (job, at, sets) = (JobId([9; 16]), Timestamp(0), Vec::new());
-        let state = JobState {
-            job,
-            sets,
-            spec,
-            at,
-            steps: 0,
-            evaluations: Vec::new(),
-            end: None,
-            failure: None,
-            stopped_by: None,
-            rate_factor: None,
-            difficulties: Vec::new(),
-            lowest_rewards: Default::default(),
-        };
+        let state = JobState::new(JobId([9; 16]), spec, Timestamp(0));
         Self { state, tasks: tasks.to_vec(), term: 0, trained: Vec::new() }
     }
 
@@ -46,7 +34,7 @@ impl Job {
     fn lead(&mut self, now: u64) -> Ledger {
         let sets = self.tasks.iter().map(|n| support::tasks("t", *n));
         self.term += 1;
-        let version = PolicyVersion(self.state.steps);
+        let version = PolicyVersion(self.state.started.map_or(0, |start| start.version) + self.state.steps);
         let mut ledger = Ledger::new(self.state.clone(), Term(self.term), version, sets.collect());
         ledger.handle_timeout(Timestamp(now));
         ledger
@@ -82,36 +70,37 @@ fn step_on(job: &mut Job, ledger: &mut Ledger, group: &[Assignment]) {
 }
 
 #[test]
-fn the_next_job_on_the_same_tasks_goes_on_where_the_last_one_stopped() {
+fn only_a_resume_with_the_same_tasks_and_seed_goes_on_where_a_job_has_stopped() {
     let spec = JobSpec { steps: 10, groups_per_step: 1, staleness_max: 1, ..spec() };
-    let mut earlier: Vec<JobState> = Vec::new();
     // Each job is stopped after three steps, while another group is open.
-    let mut run = |spec: &JobSpec| {
-        let mut job = Job::new(spec.clone(), &[1000]);
-        job.state = continuing(job.state, &earlier);
+    let run = |mut job: Job| {
         let mut ledger = job.lead(0);
-        let mut given = Vec::new();
+        let (mut given, order) = (Vec::new(), job.order(0, 9));
         for _ in 0..3 {
             given.extend(claim(&mut ledger, ALICE, 4));
+            // The group that was open at the stop is not the first to be given out again.
+            given.sort_by_key(|it| order.iter().position(|task| *task == it.task.index));
             step_on(&mut job, &mut ledger, &given.drain(..2).collect::<Vec<_>>());
         }
         assert!(!given.is_empty());
-        assert_eq!(continuing(job.state.clone(), &earlier), job.state, "a job that has begun keeps its own progress");
-        earlier.push(job.state.clone());
-        (job.trained_of(0), job.order(0, 9))
+        job.state.end = Some(JobEnd::Stopped);
+        job
     };
-    for start in [0, 3] {
-        let (trained, order) = run(&spec);
-        assert_eq!(trained, order[start..start + 3]);
-    }
-    let mut other_tasks = spec.clone();
+    let first = run(Job::new(spec.clone(), &[1000])).state;
+    let resumed = Resumed { model: spec.model.clone(), job: first.job, version: PolicyVersion(3), steps: 3 };
+    let resume = JobSpec { resumes: Some(resumed), start: Some(Box::new(Start::LastStep)), ..spec.clone() };
+    let mut other_tasks = resume.clone();
     other_tasks.tasks[0].train = Manifest::of(b"other tasks");
-    for other in [JobSpec { seed: 2, ..spec.clone() }, other_tasks] {
-        let (trained, order) = run(&other);
-        assert_eq!(trained, order[..3], "another order starts at its beginning");
+    for (next, start) in [(resume.clone(), 3), (spec, 0), (JobSpec { seed: 2, ..resume }, 0), (other_tasks, 0)] {
+        let mut job = Job::new(next, &[1000]);
+        job.state.job = JobId([8; 16]);
+        let jobs = vec![first.clone(), job.state.clone()];
+        let mut model = ModelState { jobs, version: PolicyVersion(3), ..ModelState::default() };
+        let started = ControlEntry::JobStarted { job: job.state.job, restart: None, optimizer_holders: Vec::new() };
+        assert_eq!(model.apply(Term(1), &started), Applied::Yes);
+        let job = run(Job { state: model.jobs.remove(1), ..job });
+        assert_eq!(job.trained_of(0), job.order(0, 6)[start..start + 3]);
     }
-    let (trained, order) = run(&spec);
-    assert_eq!(trained, order[6..]);
 }
 
 #[test]

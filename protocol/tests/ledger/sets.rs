@@ -33,20 +33,7 @@ fn each_set_has_its_scheduled_share_however_slow_or_broken_it_is() {
     let (steps, groups) = (40, 16);
     let spec = JobSpec { steps, groups_per_step: groups, tasks: weights.iter().map(set).collect(), ..spec() };
     let tasks = vec![support::tasks("", 50); 3];
-    let job = JobState {
-        job: JobId([9; 16]),
-        sets: vec![],
-        spec,
-        at: Timestamp(0),
-        steps: 0,
-        evaluations: Vec::new(),
-        end: None,
-        failure: None,
-        stopped_by: None,
-        rate_factor: None,
-        difficulties: Vec::new(),
-        lowest_rewards: Default::default(),
-    };
+    let job = JobState::new(JobId([9; 16]), spec, Timestamp(0));
     let mut l = Ledger::new(job, Term(3), PolicyVersion(0), tasks);
     let mut running: Vec<(u64, Assignment)> = Vec::new();
     let mut trained: Vec<[u32; 3]> = Vec::new();

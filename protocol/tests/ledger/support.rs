@@ -60,20 +60,7 @@ pub(crate) fn ledger_of_long_tasks(spec: JobSpec, len_bytes: u32) -> Ledger {
 pub(crate) fn ledger_of_job(job: JobId, spec: JobSpec, len_bytes: u32) -> Ledger {
     let len_bytes = len_bytes + 11;
     let tasks = |set: &str| LoadedTasks { train: index(set, 0..5, len_bytes), heldout: index(set, 5..8, len_bytes) };
-    let job = JobState {
-        job,
-        sets: vec![],
-        spec,
-        at: Timestamp(0),
-        steps: 0,
-        evaluations: Vec::new(),
-        end: None,
-        failure: None,
-        stopped_by: None,
-        rate_factor: None,
-        difficulties: Vec::new(),
-        lowest_rewards: Default::default(),
-    };
+    let job = JobState::new(job, spec, Timestamp(0));
     Ledger::new(job, Term(3), PolicyVersion(0), vec![tasks("a"), tasks("b")])
 }
 

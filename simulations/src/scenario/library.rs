@@ -57,6 +57,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("greater-line", include_str!("../../scenarios/greater-line.toml")),
     ("drawn-lines", include_str!("../../scenarios/drawn-lines.toml")),
     ("daily-hours", include_str!("../../scenarios/daily-hours.toml")),
+    ("restarts", include_str!("../../scenarios/restarts.toml")),
 ];
 
 /// Scenarios for scale and throughput, which take up to minutes each: a run over the library leaves them out.

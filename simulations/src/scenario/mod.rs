@@ -310,6 +310,8 @@ pub struct Job {
     pub steps: u64,
     /// Steps of the jobs of all other models; 0: as many.
     pub partner_steps: u64,
+    /// The steps of the runs that come before the job. Each run, and the job, restarts the model from its first weights.
+    pub earlier_runs: Vec<u64>,
     /// Largest staleness of a trained rollout (η).
     pub staleness_max: u32,
     /// Holders of a rollout.
@@ -370,6 +372,7 @@ impl Default for Job {
             group_size: 4,
             steps: 1_000_000,
             partner_steps: 0,
+            earlier_runs: Vec::new(),
             staleness_max: 1,
             replication: 2,
             lease_ttl_s: 10.0,

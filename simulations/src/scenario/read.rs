@@ -349,6 +349,10 @@ impl Reader<'_> {
         range("groups_per_step", (1..=4096).contains(&j.groups_per_step), "1 to 4096", j.groups_per_step.to_string())?;
         range("group_size", (2..=256).contains(&j.group_size), "2 to 256", j.group_size.to_string())?;
         range("steps", (1..=1_000_000).contains(&j.steps), "1 to 1000000", j.steps.to_string())?;
+        let (runs, is_usual) = (&j.earlier_runs, j.models == 1 && j.steps == Job::default().steps);
+        let are_short = runs.len() <= 100 && runs.iter().all(|steps| (1..=1000).contains(steps));
+        range("earlier_runs", are_short, "up to 100 numbers from 1 to 1000", format!("{runs:?}"))?;
+        range("earlier_runs", runs.is_empty() || is_usual, "none beside `models` or `steps`", format!("{runs:?}"))?;
         range("staleness_max", j.staleness_max <= 8, "0 to 8", j.staleness_max.to_string())?;
         range("replication", (1..=16).contains(&j.replication), "1 to 16", j.replication.to_string())?;
         range("lease_ttl_s", (1.0..=86_400.0).contains(&j.lease_ttl_s), "1 to 86400", j.lease_ttl_s.to_string())?;

@@ -397,10 +397,10 @@ impl Agent {
 
     fn record_sealed(&self, id: RolloutId, rollout: &Rollout, forged: bool, ended_with: Vec<RolloutId>) {
         let (node, model, oldest) = (self.node, rollout.model.clone(), oldest_version(rollout));
-        let task = rollout.task.index;
+        let (episode, task) = (rollout.episode, rollout.task.index);
         let tokens = rollout.turns.iter().map(|turn| u64::from(turn.completion_len)).sum();
         self.recorder.meter(|meter, _| meter.note_finished(id, tokens));
-        self.recorder.record(Event::Sealed { node, rollout: id, model, oldest, forged, ended_with, task });
+        self.recorder.record(Event::Sealed { node, rollout: id, episode, model, oldest, forged, ended_with, task });
     }
 
     fn acknowledged(&self, rollout: RolloutId, promised: usize) {

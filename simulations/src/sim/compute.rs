@@ -450,7 +450,8 @@ impl SimTrainer {
             checker.step(hash_of_weights(weights), &input.samples)
         });
         let checked = checked.transpose().map_err(|why| ComputeError::External(why.into()))?;
-        let mut gradient = Vec::new();
+        // Devices round differently, so two branches never reach the same weights, even from the same episodes.
+        let mut gradient = self.compute.node.0.to_le_bytes().to_vec();
         for s in &input.samples {
             gradient.extend([s.advantage].iter().chain(&s.token_advantages).flat_map(|a| a.to_le_bytes()));
             gradient.extend(s.tokens.iter().flat_map(|id| id.to_le_bytes()));

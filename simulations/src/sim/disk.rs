@@ -133,6 +133,7 @@ impl SimDisk {
             weights: step.weights.hash,
             holders,
             lacks_weights,
+            is_restart: step.is_restart(),
             consumed: step.consumed,
             sets: step.sets,
         });

@@ -123,6 +123,11 @@ impl SimNode {
         }
     }
 
+    /// What its tasks belong to, while its process runs.
+    pub(crate) fn scope(&self) -> Option<&NodeScope> {
+        self.running.as_ref().map(|running| &running.scope)
+    }
+
     /// The node's logic, while its process runs.
     pub(crate) fn core(&self) -> Option<&Arc<NodeCore>> {
         self.running.as_ref().and_then(|r| r.core.as_ref())
@@ -296,7 +301,7 @@ impl SimNode {
             // data deleted.
             maintenance: MaintenanceConfig {
                 grace: Duration::from_secs(6),
-                rollouts_kept: Duration::from_secs(20),
+                rollouts_kept: Some(Duration::from_secs(20)),
                 orphans_kept: Duration::from_secs(30),
                 ..MaintenanceConfig::default()
             },

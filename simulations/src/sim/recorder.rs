@@ -91,6 +91,9 @@ impl Recorder {
         let ids: HashMap<NodeId, NodeIx> = ids.collect();
         let mut names = Names::new(scenario.node_names().into_iter().map(|(name, _)| name).collect());
         ids.iter().for_each(|(id, node)| names.add(*node, *id));
+        // The checkers let nodes delete unused rollouts once a job has ended, which the first run does first.
+        let mut of_first_run = scenario.clone();
+        of_first_run.job.steps = scenario.job.earlier_runs.first().copied().unwrap_or(scenario.job.steps);
         let state = State {
             ids,
             names,
@@ -101,7 +104,7 @@ impl Recorder {
             messages: 0,
             oracle: Oracle::new(scenario),
             meter: Meter::new(scenario),
-            checkers: invariants::all(scenario, seed),
+            checkers: invariants::all(&of_first_run, seed),
             violations: Vec::new(),
             kept: keep.then(EventLog::default),
             unsynced: BTreeSet::new(),
@@ -172,7 +175,9 @@ impl Recorder {
         state.hash_pending(PENDING_BYTES);
         state.oracle.on_event(at, &event);
         state.meter.on_event(at, &event);
-        for checker in &mut state.checkers {
+        // The checkers judge trained steps. They meet a restart in the oracle, as the parent of a run's first step.
+        let is_restart = matches!(event, Event::Applied { is_restart: true, .. });
+        for checker in state.checkers.iter_mut().filter(|_| !is_restart) {
             if let Err(conflict) = checker.on_event(at, &event, &state.oracle) {
                 let (at_s, event, conflict) = (at.as_secs_f64(), state.events, state.names.reported(&conflict));
                 state.violations.push(Violation { invariant: checker.name(), at_s, event, conflict });

@@ -5,12 +5,14 @@ use super::compute::{WEIGHTS_FILE, hash_of_weights};
 use super::recorder::Recorder;
 use crate::scenario::{Job, StrangersWork};
 use starling_core::NodeCore;
+use starling_core::runtime::NodeScope;
 use starling_protocol::ModelName;
 use starling_protocol::control::ControlEntry;
 use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec, Sampling, TaskSetSpec, TrainerSpec};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::role::{RoleSpec, Roles};
 use starling_protocol::roster::Strangers;
+use starling_protocol::run::Start;
 use starling_protocol::timeline::HistoryRule;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -32,9 +34,15 @@ pub(crate) fn task_file() -> Vec<u8> {
     (0..TASKS).flat_map(|i| format!("{{\"id\":\"task-{i}\",\"question\":{i}}}\n").into_bytes()).collect()
 }
 
-/// Creates `model` and submits its job through `core`, with repeated attempts until both succeed: the operator's
-/// machine does not give up. Returns the job's specification.
-pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>, seed: u64, recorder: Recorder) {
+/// Creates `model` and submits its jobs through `core`, with repeated attempts until all succeed: the operator's
+/// machine does not give up.
+pub(crate) async fn submit(
+    (core, of_node): (Arc<NodeCore>, NodeScope),
+    model: ModelName,
+    job: Arc<Job>,
+    seed: u64,
+    recorder: Recorder,
+) {
     let mut weights = vec![0; job.weights_kib as usize * 1024];
     let mut h = blake3::Hasher::new();
     h.update(model.as_str().as_bytes());
@@ -42,7 +50,8 @@ pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>,
     recorder.first_weights(model.clone(), hash_of_weights(&weights));
     let files = BTreeMap::from([("config.json".to_owned(), config_of(&model))]);
     while core.models().get(&model).is_none_or(|a| a.leader.is_none()) {
-        if let Err(why) = create(&core, &model, &weights, files.clone()).await {
+        // The tasks that the node starts for the model must end when the node crashes.
+        if let Err(why) = of_node.run(create(&core, &model, &weights, files.clone())).await {
             tracing::debug!(%model, why = why.to_string(), "the model is not created yet");
         }
         sleep(RETRY).await;
@@ -58,12 +67,23 @@ pub(crate) async fn submit(core: Arc<NodeCore>, model: ModelName, job: Arc<Job>,
         }
         sleep(RETRY).await;
     };
-    let spec = spec(&model, &job, seed, train);
-    let at = (core.clock())();
-    let entry = ControlEntry::JobSubmitted { job: spec.id(at.0), spec: Box::new(spec), at };
-    while let Err(why) = core.models().propose(&model, entry.clone()).await {
-        tracing::debug!(%model, %why, "the job is not accepted yet");
+    let mut last = spec(&model, &job, seed, train);
+    while !job.earlier_runs.is_empty() && last.start.is_none() {
+        let source = core.groups().state(&model).and_then(|states| states.get().source().cloned());
+        last.start = source.map(|source| Box::new(Start::Source(source)));
         sleep(RETRY).await;
+    }
+    let earlier = job.earlier_runs.iter().enumerate();
+    let earlier = earlier.map(|(nth, steps)| JobSpec { name: format!("run {nth}"), steps: *steps, ..last.clone() });
+    let mut specs: Vec<JobSpec> = earlier.collect();
+    specs.push(last);
+    for spec in specs {
+        let at = (core.clock())();
+        let entry = ControlEntry::JobSubmitted { job: spec.id(at.0), spec: Box::new(spec), at };
+        while let Err(why) = core.models().propose(&model, entry.clone()).await {
+            tracing::debug!(%model, %why, "the job is not accepted yet");
+            sleep(RETRY).await;
+        }
     }
     recorder.job_begins(model);
 }
@@ -113,6 +133,9 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
         resumes: None,
         keep_every: None,
         submitted_by: None,
+        start: None,
+        origin: None,
+        clients: None,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),

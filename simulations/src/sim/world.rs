@@ -311,7 +311,8 @@ impl World {
             }
             return;
         }
-        let Some(core) = server.and_then(|s| self.nodes[s.0 as usize].core().cloned()) else { return };
+        let server = server.map(|s| &self.nodes[s.0 as usize]);
+        let Some((core, of_node)) = server.and_then(|s| s.core().cloned().zip(s.scope().cloned())) else { return };
         let servers = self.nodes.iter().filter(|n| n.is_up() && n.group.role.serves()).count();
         let deadline = Instant::now() + SETUP_MAX;
         // A model's group consists of the servers that its creator knows.
@@ -320,7 +321,13 @@ impl World {
         }
         let scope = NodeScope::new(self.seed);
         let submissions = self.models.iter().map(|model| {
-            let submit = setup::submit(core.clone(), model.clone(), self.job.clone(), self.seed, self.recorder.clone());
+            let submit = setup::submit(
+                (core.clone(), of_node.clone()),
+                model.clone(),
+                self.job.clone(),
+                self.seed,
+                self.recorder.clone(),
+            );
             scope.spawn(submit)
         });
         let submissions: Vec<_> = submissions.collect();

@@ -32,6 +32,8 @@ struct Reading {
     /// `None` until the program runs: it may wait for many others to be started.
     used: Option<Duration>,
     was_suspended: bool,
+    /// Whether the time so far is forgotten at the first completion.
+    is_provisional: bool,
 }
 
 impl<'a> Clock<'a> {
@@ -39,7 +41,12 @@ impl<'a> Clock<'a> {
         let of_job = host.time_limit(episode);
         let is_shorter_than_job_s = config.is_time_limit_strict && of_job > Some(config.time_limit);
         let limit = of_job.filter(|_| !is_shorter_than_job_s).unwrap_or(config.time_limit);
-        let reading = Reading { at: (Instant::now(), SystemTime::now()), used: None, was_suspended: false };
+        let reading = Reading {
+            at: (Instant::now(), SystemTime::now()),
+            used: None,
+            was_suspended: false,
+            is_provisional: false,
+        };
         Self { host: &**host, episode, limit, is_shorter_than_job_s, reading: reading.into(), is_out: Notify::new() }
     }
 
@@ -65,9 +72,17 @@ impl<'a> Clock<'a> {
         } else if !awaits_model {
             reading.used = reading.used.map(|used| used + passed);
         }
+        if reading.is_provisional && self.host.has_completions(self.episode) {
+            (reading.used, reading.is_provisional) = (Some(Duration::ZERO), false);
+        }
         if reading.used >= Some(self.limit) {
             self.is_out.notify_one();
         }
+    }
+
+    /// Counts anew from the first completion, before which no timeout counts against the model.
+    pub(crate) fn restart_at_first_completion(&self) {
+        self.reading.lock().is_provisional = true;
     }
 
     /// Starts to count the agent's time, and returns once that is used up.

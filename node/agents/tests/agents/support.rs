@@ -132,6 +132,7 @@ pub(crate) fn episode(n: u8) -> EpisodeStart {
         episode: id(n),
         task_line: format!(r#"{{"id":"t-{n}","answer":"{n}"}}"#),
         has_long_task: false,
+        job: None,
         base_url: "http://127.0.0.1:10086/v1".into(),
         api_key: KEY.into(),
         model: "tiny".into(),

@@ -1,6 +1,7 @@
 use crate::support::{KEY, Run, episode, gone, id, wait_for};
 use starling_agents::AgentMode::Worker;
-use starling_agents::RunnerConfig;
+use starling_agents::{EpisodeStart, RunnerConfig};
+use starling_protocol::JobId;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -84,6 +85,31 @@ async fn a_worker_that_cannot_be_started_fails_its_episode() {
 async fn an_answer_before_the_end_counts() {
     let run = Run::start(Worker, &worker("reward 1; exit 0"), [episode(1)], unchanged);
     run.host.until("an end", |b| b.ended.len() == 1).await;
+    run.stop().await;
+}
+
+#[tokio::test]
+async fn each_job_gets_the_program_as_it_is_when_the_job_begins() {
+    let body = format!("edition=$(cat $DIR/edition || echo 0)\n{}", worker("reward $edition"));
+    let run = Run::start(Worker, &body, [], unchanged);
+    run.pids("pids", 1).await;
+    // Jobs that run side by side do not restart the worker again and again.
+    for (n, job, edition, expected) in [(1, 1, 5, 5.0), (2, 1, 6, 5.0), (3, 2, 7, 7.0), (4, 1, 8, 7.0), (5, 2, 9, 7.0)]
+    {
+        std::fs::write(run.note_path("edition"), edition.to_string()).unwrap();
+        run.host.books().queue.push_back(EpisodeStart { job: Some(JobId([job; 16])), ..episode(n) });
+        run.host.until("an end", |b| b.ended.contains_key(&id(n))).await;
+        assert_eq!(Some(run.host.books().ended[&id(n)].0.value()), Some(expected), "episode {n}");
+    }
+    assert_eq!(run.stop().await.0.worker_restarts, 0, "only failures count");
+}
+
+#[tokio::test]
+async fn a_workers_start_takes_none_of_an_episodes_time() {
+    let body = format!("sleep 4\n{}", worker("[ $task = t-2 ] && sleep 600; reward 1"));
+    let run = Run::start(Worker, &body, (1..=3).map(episode), |c| c.time_limit = Duration::from_secs(3));
+    run.host.until("all", |b| b.ended.len() + b.aborted.len() == 3).await;
+    assert_eq!(run.host.books().aborted, [(id(2), "agent ran past its time limit of 3s".to_owned())].into());
     run.stop().await;
 }
 

@@ -8,9 +8,10 @@ use std::fs;
 use std::io::ErrorKind;
 
 /// The directories that a node and the Python package make.
-const DIRECTORIES: [&str; 6] = ["agentjet-code", "agents", "engine", "python-workers", "scratch", "store"];
+const DIRECTORIES: [&str; 8] =
+    ["agentjet-code", "agents", "engine", "python-jobs", "python-scripts", "python-workers", "scratch", "store"];
 /// Their files. Those of [`DataDir::write_json`] are private from the start, unless an older release wrote them.
-const FILES: [&str; 17] = [
+const FILES: [&str; 20] = [
     "admin.token",
     "agentjet.json",
     "connect.json",
@@ -25,6 +26,9 @@ const FILES: [&str; 17] = [
     "node.previous.log",
     "notified.json",
     "pause.json",
+    "python-node.lock",
+    "python-scripts.lock",
+    "retention.json",
     "roles.json",
     "service.json",
     "traffic.json",

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use starling_protocol::episode::EpisodeEnd;
-use starling_protocol::{JobId, NodeId, PolicyVersion, RolloutId};
+use starling_protocol::{JobId, NodeId, RolloutId};
 
 /// A request for the next episodes of a job.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
@@ -20,8 +20,8 @@ pub struct EpisodePageRequest {
 #[derive(Clone, Copy, Debug, Serialize, Deserialize, JsonSchema)]
 #[serde(rename_all = "snake_case")]
 pub enum EpisodeCursor {
-    Step { number: u64, version: PolicyVersion, offset: usize },
-    Untrained { after: Option<RolloutId> },
+    Step { number: u64, offset: usize },
+    Untrained { submission: usize, after: Option<RolloutId> },
 }
 
 /// Some episodes of a job.
@@ -56,7 +56,7 @@ pub struct EpisodeColumns {
     pub task_set: String,
     pub task_id: String,
     pub evaluation: bool,
-    /// The job's step that took the episode, counted from 1; 0 if none did.
+    /// The job's step that took the episode, or whose version it evaluated; 0 for another episode.
     pub step: u64,
     /// With the judges' scores; null if the episode is unscored, or the job has judges and no step took it.
     pub reward: Option<f32>,

@@ -1,7 +1,6 @@
 //! Jobs and their training steps.
 
 use super::fit::{Fit, MemoryShortage};
-use crate::EMBEDDED_MODEL;
 use crate::points::Point;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -9,8 +8,9 @@ use serde_json::{Map, Value};
 use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::job::JobSpec;
 use starling_protocol::resume::Resumed;
+use starling_protocol::run::RunStep;
 use starling_protocol::script::ScriptSettings;
-use starling_protocol::status::JobStatus;
+use starling_protocol::status::{JobStatus, KeptStep, PrintedFormula};
 use starling_protocol::step::StepSummary;
 use starling_protocol::words::count;
 use starling_protocol::{Hash, JobId, ModelName, NodeId, PolicyVersion, Timestamp};
@@ -18,14 +18,18 @@ use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 /// Which jobs to list.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct JobsQuery {
-    /// Lists only this model's jobs, and leaves out their evaluations. The list may be two seconds old.
+    /// Lists only this model's open and last few jobs, without their evaluations. The list may be two seconds old.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub progress_of: Option<ModelName>,
     /// Lists only this model's jobs.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub model: Option<ModelName>,
+    /// Lists only the job with this name, id or id prefix, or is refused with the nearest names. Of several jobs with the
+    /// name, it is the one that runs, or else the newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub named: Option<String>,
     /// Also lists the jobs of models that were dropped.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub dropped: bool,
@@ -33,9 +37,7 @@ pub struct JobsQuery {
 
 impl JobsQuery {
     /// The jobs of all models, with their evaluations.
-    pub const ALL: &Self = &Self { progress_of: None, model: None, dropped: false };
-    /// The same with the jobs of dropped models.
-    pub const WITH_DROPPED: &Self = &Self { progress_of: None, model: None, dropped: true };
+    pub const ALL: &Self = &Self { progress_of: None, model: None, named: None, dropped: false };
 }
 
 /// The jobs of all models.
@@ -54,7 +56,7 @@ impl JobList {
     #[must_use]
     pub fn running(&self) -> Vec<&JobEntry> {
         let mut open: Vec<&JobEntry> = self.jobs.iter().filter(|job| job.is_open()).collect();
-        open.sort_by_key(|job| job.known().map(|job| job.submitted));
+        open.sort_by_key(|job| job.known().map(|job| job.resumed));
         let mut running: Vec<&JobEntry> = Vec::new();
         for job in open {
             if running.iter().all(|other| other.model() != job.model()) {
@@ -130,15 +132,15 @@ impl JobEntry {
     }
 }
 
-/// A job with its progress.
+/// A job with its progress, which includes that of its resumes.
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Job {
     pub job: JobId,
     pub name: String,
     pub model: ModelName,
-    /// The number of committed steps.
+    /// The number of its newest step.
     pub steps: u64,
-    /// The number of steps that the job takes in all.
+    /// The number of its last step, when it is finished; 0 for an evaluation.
     pub of: u64,
     /// Null while the job is running or queued.
     pub end: Option<JobEnd>,
@@ -152,7 +154,7 @@ pub struct Job {
     pub submitted: Timestamp,
     /// The number of episodes in a group; null if callers bring the tasks, or the job is supervised.
     pub group_size: Option<u32>,
-    /// The version of its best evaluation.
+    /// The policy version of its best evaluation.
     #[serde(default)]
     pub best: Option<PolicyVersion>,
     /// The supervised job that runs before it.
@@ -174,7 +176,7 @@ pub struct Job {
     /// Set if the job has no step yet, and no present server has the memory to train it. It is left out with `progress_of`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub shortage: Option<Box<MemoryShortage>>,
-    /// The job that this one resumes. `steps`, `of` and the evaluations count only this job's own steps.
+    /// The job whose training and numbers this one continues, if it is a fork or has gone back to an earlier step.
     #[serde(default)]
     pub resumes: Option<Resumed>,
     /// The node at which it was submitted; null for a job from before release 0.6.0.
@@ -186,9 +188,35 @@ pub struct Job {
     /// Whether its model was dropped.
     #[serde(default)]
     pub dropped: bool,
+    /// Its own formulas of the loss and of the advantages.
+    pub formulas: Vec<PrintedFormula>,
+    /// The ids of its submissions, which are its own and one for each resume. Episodes carry these.
+    pub submissions: Vec<JobId>,
+    /// The time of its newest submission.
+    pub resumed: Timestamp,
+    /// The step at which it began, which is 0 unless it continues another job's numbers.
+    pub first_step: u64,
+    /// The policy version of its newest step, or with which it began; null before it begins.
+    pub version: Option<PolicyVersion>,
+    /// The step of its best evaluation.
+    pub best_step: Option<u64>,
+    /// How many of its newest evaluations measure the same. A resume can change what they measure.
+    pub comparable_evaluations: u64,
+    /// The version of another job from which it began, or which it evaluates.
+    pub origin: Option<RunStep>,
+    /// The versions that it keeps, besides its model's few newest ones.
+    pub kept: Vec<KeptStep>,
+    /// The length of the weights and task sets that deleting it frees; 0 unless all jobs of its model are listed.
+    pub size_bytes: u64,
 }
 
 impl Job {
+    /// The evaluation with the best score.
+    #[must_use]
+    pub fn best_evaluation(&self) -> Option<&EvaluationCompleted> {
+        self.evaluations.iter().rfind(|evaluation| Some(evaluation.step) == self.best_step)
+    }
+
     #[must_use]
     pub fn new(model: &ModelName, job: &JobStatus) -> Self {
         let is_supervised = job.settings.as_ref().is_some_and(|settings| settings.supervised);
@@ -201,7 +229,7 @@ impl Job {
             end: job.end.clone(),
             failure: job.failure.clone(),
             evaluations: job.evaluations.clone(),
-            evaluation_metrics: job.evaluations.iter().map(|it| Point::of_evaluation(it, 0, 0.0).values).collect(),
+            evaluation_metrics: job.evaluations.iter().map(|it| Point::of_evaluation(it, 0.0).values).collect(),
             submitted: job.at,
             group_size: (!job.callers && !is_supervised && job.group_size > 0).then_some(job.group_size),
             best: job.best,
@@ -215,6 +243,16 @@ impl Job {
             submitted_by: job.settings.as_ref().and_then(|settings| settings.submitted_by),
             stopped_by: job.settings.as_ref().and_then(|settings| settings.stopped_by),
             dropped: false,
+            formulas: job.settings.iter().flat_map(|settings| settings.formulas.clone()).collect(),
+            submissions: job.jobs.clone(),
+            resumed: job.resumed_at,
+            first_step: job.first_step,
+            version: job.versions.map(|(_, newest)| newest),
+            best_step: job.best_step,
+            comparable_evaluations: job.comparable_evaluations,
+            origin: job.origin.clone(),
+            kept: job.kept.clone(),
+            size_bytes: job.size_bytes,
         }
     }
 }
@@ -239,6 +277,17 @@ pub struct JobStopped {
     pub end: JobEnd,
 }
 
+/// A job that was deleted.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct JobDeleted {
+    pub job: JobId,
+    pub name: String,
+    /// The length of the weights and task sets that nothing else of its model needs. Its episodes are deleted too.
+    pub size_bytes: u64,
+    /// Running nodes free the space within so many seconds, and others after their next start.
+    pub freed_within_s: u64,
+}
+
 /// How a job is resumed.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default, deny_unknown_fields)]
@@ -247,29 +296,30 @@ pub struct ResumeRequest {
     pub steps: Option<u64>,
     /// The name of a new model on which training goes on. Without it, a running job is stopped first.
     pub fork: Option<ModelName>,
-    /// The version from which training goes on: a number, a pin, `best` or `peak`. The default is the job's newest.
+    /// The version from which training goes on: a step, a pin, `best` or `peak`. The default is the job's newest. An
+    /// earlier one begins a new job.
     pub from: Option<String>,
     /// The keys of a job file that change. All others keep their stored values.
     pub set: Map<String, Value>,
+    /// Confirms that the functions in `set.script` may be others than the job's.
+    pub change_functions: bool,
+    /// As in a submission.
+    pub abandoned: Vec<JobId>,
 }
 
 /// The range of steps to list.
 #[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
 pub struct StepsQuery {
-    /// The first version to list.
+    /// The first policy version to list.
     #[serde(default)]
     pub from: u64,
+    /// Lists only this job's steps. If `from` is not one of them, as after a change of branch, all of them are listed. So
+    /// to follow a job, pass the last version that you have read, and replace what you have read by the steps' numbers.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub job: Option<JobId>,
     /// Whether to add `flat_metrics` and `notices`.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub flat: bool,
-}
-
-impl StepsQuery {
-    /// The steps after version `newest`, or all steps.
-    #[must_use]
-    pub fn after(newest: Option<PolicyVersion>) -> Self {
-        Self { from: newest.map_or(0, |version| version.0.saturating_add(1)), flat: false }
-    }
 }
 
 /// The committed steps of a model, in ascending order.
@@ -293,9 +343,6 @@ pub struct Submission {
     pub spec: JobSpec,
     /// Contents of the task files, JSON lines, but for those whose chunks were uploaded before.
     pub files: Vec<String>,
-    /// If the mesh lacks the model, it is not created: a new model has nothing to evaluate.
-    #[serde(default)]
-    pub only_existing: bool,
     /// The file names no learning rate, so the node, which knows the model, chooses it.
     #[serde(default)]
     pub chooses_learning_rate: bool,
@@ -324,9 +371,20 @@ pub struct Submission {
     /// The `prompt` of each task goes to the model as it is, so the node checks that it can.
     #[serde(default)]
     pub check_prompts: bool,
-    /// Set if the job resumes its model's last one. It has the keys that the job file names, which replace the stored ones.
+    /// Set if the job resumes the one that `set.name` names, or else its model's current one. `set` has the keys that the job
+    /// file names.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub resume: Option<Map<String, Value>>,
+    pub resume: Option<ResumeRequest>,
+    /// Set if the job only evaluates. It has the keys that the job file names, and all others are those that trained the
+    /// version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub evaluation: Option<Map<String, Value>>,
+    /// If the model is busy, the job runs on a copy instead of waiting.
+    #[serde(default)]
+    pub beside: bool,
+    /// The submissions of jobs whose scripts have ended. Those that are in this job's way are stopped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub abandoned: Vec<JobId>,
 }
 
 /// The place of a model's weights, or of an adapter.
@@ -346,7 +404,6 @@ impl Submission {
             model,
             spec,
             files: Vec::new(),
-            only_existing: false,
             chooses_learning_rate: false,
             chooses_lora_targets: false,
             pool_staleness_max: None,
@@ -357,6 +414,9 @@ impl Submission {
             teacher_parts: Vec::new(),
             check_prompts: false,
             resume: None,
+            evaluation: None,
+            beside: false,
+            abandoned: Vec::new(),
         }
     }
 }
@@ -381,6 +441,8 @@ pub struct JobChecked {
     /// Whether this node has the memory to train the job.
     #[serde(default)]
     pub fit: Fit,
+    /// Whether the mesh has the job's model or teacher, but not the weights that the job names, so it needs their files.
+    pub imports_again: bool,
 }
 
 /// A chunk of a task set that the node has stored.
@@ -394,10 +456,12 @@ pub struct StoredChunk {
 #[derive(Debug, Clone, Serialize, Deserialize, JsonSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ModelSource {
-    /// The model's name in the mesh.
+    /// The model's name in the mesh, or the name or id of a job.
     pub name: ModelName,
-    /// A Hugging Face folder or a GGUF file on the submitting machine. Left out: the model exists in the mesh already,
-    /// or is made from the one that the binary carries.
+    /// A version of that model or job, such as `40` or `best`. Left out: what the model serves, or the job's newest.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub version: Option<String>,
+    /// A Hugging Face folder or a GGUF file on the submitting machine. Left out: see `from`.
     pub path: Option<PathBuf>,
     /// The source that is meant if there is no path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -449,7 +513,16 @@ impl ModelSource {
     /// A model by its name.
     #[must_use]
     pub fn named(name: ModelName) -> Self {
-        Self { name, path: None, from: None, adapter: None, hub: None, quantize: None, image_processor: Map::new() }
+        Self {
+            name,
+            version: None,
+            path: None,
+            from: None,
+            adapter: None,
+            hub: None,
+            quantize: None,
+            image_processor: Map::new(),
+        }
     }
 }
 
@@ -459,15 +532,17 @@ impl ModelSource {
 pub enum ModelOrigin {
     /// The mesh, which must have the model.
     Mesh,
-    /// The binary's embedded model, unless the mesh has a model of that name.
+    /// The binary's embedded model.
     Embedded,
 }
 
 /// Result of a submission.
 #[derive(Debug, Serialize, Deserialize, JsonSchema)]
 pub struct SubmitReport {
-    /// The job's id.
+    /// The job's id, which a resumed job keeps.
     pub job: JobId,
+    /// The id of this submission, which its episodes carry.
+    pub submission: JobId,
     pub model: ModelName,
     /// Whether the submission created the model.
     pub created: bool,
@@ -486,7 +561,7 @@ pub struct SubmitReport {
     /// The supervised job that runs first, if there is one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub warm_start: Option<WarmStartReport>,
-    /// The job that it resumes.
+    /// The job and the step from which it goes on.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub resumes: Option<Resumed>,
 }
@@ -515,12 +590,7 @@ impl SubmitReport {
         let how = match (self.created, &source.path) {
             (false, _) => "already on the mesh",
             (true, Some(_)) => "new on the mesh",
-            (true, None) if source.from.is_some() || self.model.as_str() == EMBEDDED_MODEL => {
-                "new on the mesh: a copy of the embedded 0.9 M model"
-            }
-            (true, None) => {
-                "new on the mesh: a copy of the embedded 0.9 M model, as no model had that name and `model.path` names no other"
-            }
+            (true, None) => "new on the mesh: a copy of the embedded 0.9 M model",
         };
         let rate = self.learning_rate.map(|rate| {
             format!("\nlearning rate {rate:e}, by the model's size and the job's settings: `trainer.learning_rate` is left to the node")

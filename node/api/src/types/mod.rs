@@ -43,8 +43,13 @@ mod tests {
     /// An evaluation with `pass_at`, whose integer keys serde's buffering readers refuse.
     fn evaluated() -> Job {
         let scores = [("sums".to_owned(), EvalScore { pass_at: [(4, 0.5)].into(), ..EvalScore::default() })].into();
-        let evaluation =
-            EvaluationCompleted { job: JobId([1; 16]), phase: EvalPhase::End, version: PolicyVersion(3), scores };
+        let evaluation = EvaluationCompleted {
+            job: JobId([1; 16]),
+            phase: EvalPhase::End,
+            version: PolicyVersion(3),
+            scores,
+            step: 3,
+        };
         Job { evaluations: vec![evaluation], ..job(1, "sums") }
     }
 
@@ -65,26 +70,13 @@ mod tests {
     #[test]
     fn only_a_member_reports_a_replica_and_a_broken_one_is_an_error() {
         let Job { job, name, steps, of, end, evaluations, submitted: at, .. } = evaluated();
-        let jobs = vec![JobStatus {
-            job,
-            name,
-            steps,
-            of,
-            end,
-            failure: None,
-            evaluations,
-            at,
-            callers: false,
-            group_size: 8,
-            best: None,
-            settings: None,
-        }];
+        let jobs = vec![JobStatus { job, name, steps, of, end, evaluations, at, ..JobStatus::default() }];
         let written = |member| {
             let local = ModelView::new(
                 "m".parse().unwrap(),
                 ModelStatus { member, jobs: jobs.clone(), ..ModelStatus::default() },
             );
-            json!(ModelDetails { local, at_leader: None, at_leader_error: None })
+            json!(ModelDetails { local, at_leader: None, at_leader_error: None, dropped: false })
         };
         assert_eq!(read_back::<ModelDetails>(&written(true)).local.jobs(), jobs);
         assert!(read_back::<ModelDetails>(&written(false)).local.replica.is_none());

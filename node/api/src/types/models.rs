@@ -4,10 +4,10 @@ use crate::terminal::plain;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
-use starling_protocol::checkpoint::CheckpointKind;
 use starling_protocol::deployment::DeploymentsReport;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
+use starling_protocol::run::RunStep;
 use starling_protocol::set_aside::SetAside;
 use starling_protocol::status::{Activity, JobStatus, LedgerStatus, ModelStatus};
 use starling_protocol::volunteers::{ExcludedCalls, VolunteerStatus};
@@ -119,16 +119,8 @@ pub struct Replica {
     /// What a meeting with another branch is waiting for on this node.
     #[serde(default)]
     pub meeting: Option<String>,
-    /// The versions that are kept without a pin, besides the newest ones.
-    #[serde(default)]
-    pub checkpoints: Vec<KeptVersion>,
-}
-
-/// A version that is kept so that training can go back to it.
-#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
-pub struct KeptVersion {
-    pub version: PolicyVersion,
-    pub kind: CheckpointKind,
+    /// The version of a job that the model serves.
+    pub served: Option<RunStep>,
 }
 
 /// A version of a branch that did not go on. It is kept until an owner deletes it.
@@ -183,11 +175,7 @@ impl ModelView {
             pins: status.pins.iter().map(|(name, pin)| (name.clone(), pin.version)).collect(),
             set_aside: SetAsideVersion::list(&status.set_aside),
             meeting: status.meeting,
-            checkpoints: status
-                .checkpoints
-                .iter()
-                .map(|(kind, kept)| KeptVersion { version: kept.version, kind: *kind })
-                .collect(),
+            served: status.served,
         });
         Self { model, member, version, term, leader, volunteers, excluded_calls, replica }
     }
@@ -226,6 +214,8 @@ pub struct ModelDetails {
     pub at_leader: Option<LeaderReport>,
     /// Why the leader did not respond.
     pub at_leader_error: Option<String>,
+    /// Whether the model was dropped.
+    pub dropped: bool,
 }
 
 /// The leader's report of its work.
@@ -281,6 +271,11 @@ pub enum ModelChange {
     },
     /// Removes the pin of this name.
     Unpin(String),
+    /// Has the model serve a kept version again.
+    Use {
+        /// Left out: the job's newest.
+        version: Option<String>,
+    },
 }
 
 /// A model that was changed.
@@ -290,6 +285,12 @@ pub struct ModelChanged {
     /// The version that was copied, pinned or unpinned.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub version: Option<PolicyVersion>,
+    /// The job and the step of that version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub step: Option<RunStep>,
+    /// The seconds within which running nodes free the disk space of a model that was dropped.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub space_freed_within_s: Option<u64>,
 }
 
 /// The new generation of a model.
@@ -384,7 +385,10 @@ pub enum ExportPart {
 #[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
 pub struct Exported {
     pub model: ModelName,
+    /// The policy version.
     pub version: PolicyVersion,
+    /// The number of that version in its job.
+    pub step: Option<u64>,
     pub out: PathBuf,
     /// The directory of the base model, if it was exported with an adapter.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -38,6 +38,10 @@ pub enum Reason {
     Trainer,
     /// No client asks for the job's episodes.
     NoClient,
+    /// No script runs the episodes of a script's job, which clients' own agents do not get.
+    NoScript,
+    /// Several models are training, and this node's agent was not told for which it is meant.
+    SeveralModels,
     /// No server has the model in memory.
     NoServer,
     /// Nodes that are to hold an ended episode do not take it.
@@ -91,6 +95,11 @@ impl Reason {
             Self::NoClient => {
                 "Run `starling join TICKET --role client --agent COMMAND` on any machine to add a client."
             }
+            Self::NoScript => {
+                "`starling.attach` with the job's functions continues it, and `starling job resume JOB --set \
+                 clients=any` opens it to every agent."
+            }
+            Self::SeveralModels => "Restart the node with `--models NAME`, or with `--models '*'` for all models.",
             Self::NoServer => {
                 "`starling node list` shows why a server does not serve the model, and `starling join TICKET --role \
                  server` adds a server."

@@ -60,6 +60,7 @@ impl EpisodeHost for Host {
                 episode: EpisodeId(u128::from(n).to_be_bytes()),
                 task_line: r#"{"id":"none"}"#.into(),
                 has_long_task: false,
+                job: None,
                 base_url: "http://127.0.0.1:1/v1".into(),
                 api_key: "none".into(),
                 model: "none".into(),

@@ -91,7 +91,8 @@ async fn watch(mesh: &LocalMesh, model: &ModelName) -> anyhow::Result<Vec<f64>> 
     let (mut newest, mut thin_since, mut seconds) = (0, None, Vec::new());
     while seconds.len() < STEPS {
         for (_, server) in mesh.live_servers() {
-            let Ok(list) = server.call(routes::STEPS.at(model), &StepsQuery { from: newest + 1, flat: false }).await
+            let Ok(list) =
+                server.call(routes::STEPS.at(model), &StepsQuery { from: newest + 1, ..StepsQuery::default() }).await
             else {
                 continue;
             };

@@ -142,9 +142,8 @@ impl Request {
             Self::Models(
                 ModelsCall::Steps { model, .. }
                 | ModelsCall::Job { model, .. }
-                | ModelsCall::Jobs(model)
                 | ModelsCall::Episodes { model, .. }
-                | ModelsCall::ResumePoint { model, .. },
+                | ModelsCall::History { model, .. },
             ) => (Action::ReadHistory, Some(model)),
             // A copy gives its creator the original's weights.
             Self::Models(ModelsCall::Create(seed)) => {
@@ -165,7 +164,7 @@ fn action_of(ask: &Ask) -> Action {
         Ask::Job(
             JobAsk::Claim { .. }
             | JobAsk::ClaimForTask
-            | JobAsk::ClaimGroup
+            | JobAsk::ClaimGroup(_)
             | JobAsk::Collection { .. }
             | JobAsk::TaskLine { .. },
         ) => Action::RunEpisodes,
@@ -173,13 +172,13 @@ fn action_of(ask: &Ask) -> Action {
         Ask::Job(JobAsk::Abort { .. } | JobAsk::AgentFailed { .. }) => Action::GiveBack,
         Ask::Job(JobAsk::VolunteerFailed { .. }) => Action::ReportVolunteer,
         Ask::Join { .. } => Action::CallIntoGroup,
-        Ask::Survey | Ask::Meet { .. } => Action::Survey,
+        Ask::Survey | Ask::Meet { .. } | Ask::StepsOfRun(_) => Action::Survey,
         Ask::Resign => Action::Resign,
         Ask::Propose { entry, .. } => match &***entry {
             ControlEntry::ModelCreated { .. } => Action::CreateModel,
             // I13: whoever submits a job names who deploys programs to all clients.
             ControlEntry::JobSubmitted { .. } => Action::SubmitJob,
-            ControlEntry::JobEnded { .. } => Action::EndJob,
+            ControlEntry::JobEnded { .. } | ControlEntry::RunDeleted { .. } => Action::EndJob,
             ControlEntry::AgentOrdered(_) => Action::DeployAgent,
             ControlEntry::ModelMoved { .. } => Action::MoveModel,
             ControlEntry::ModelDropped => Action::DropModel,
@@ -191,6 +190,7 @@ fn action_of(ask: &Ask) -> Action {
             | ControlEntry::EvaluationCompleted(_)
             | ControlEntry::OptimizerStateKept { .. }
             | ControlEntry::CheckpointKept { .. }
+            | ControlEntry::JobStarted { .. }
             | ControlEntry::JobFailed { .. }
             | ControlEntry::BranchMerged(_)
             | ControlEntry::AgentWithdrawn { .. }

@@ -41,7 +41,7 @@ impl Agents {
         }
         let refused = |order: &SignedOrder| {
             let by = order.by();
-            if order.order.model != *model || !order.is_authentic(verifier) {
+            if !model.is_among(std::slice::from_ref(&order.order.model)) || !order.is_authentic(verifier) {
                 Some(AgentError::Forged { model: model.clone(), by })
             } else if !from.is_empty() && !from.contains(&by) {
                 Some(AgentError::UntrustedDeployer { model: model.clone(), by })

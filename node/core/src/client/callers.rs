@@ -31,7 +31,7 @@ impl Client {
         match announced.filter(|a| a.leader.is_some()).map(|a| a.model) {
             Some(model) => {
                 let this = self.clone();
-                self.to_the_end(async move { this.ask_once(&model, JobAsk::ClaimGroup).await }).await
+                self.to_the_end(async move { this.ask_once(&model, JobAsk::ClaimGroup(job)).await }).await
             }
             None => Claimed { wait: Some(format!("the leader of job {job} is not known yet")), ..Claimed::default() },
         }

@@ -47,8 +47,9 @@ use starling_protocol::deployment::{Bundle, BundleId};
 use starling_protocol::node_status::ClientCounts;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::rollout::{ROLLOUT_LEN_BYTES_MAX, Rollout, RolloutError};
+use starling_protocol::script::JobAgents;
 use starling_protocol::volunteers::ExcludedCalls;
-use starling_protocol::wire::{Ask, Generate, JobAsk, LeaderReply, WaitReason};
+use starling_protocol::wire::{AgentCode, Ask, Generate, JobAsk, LeaderReply, WaitReason};
 use starling_protocol::words::count;
 use starling_protocol::{EpisodeId, JobId, ModelName, NodeId, RolloutId};
 use tokio::sync::oneshot;
@@ -216,7 +217,7 @@ impl Client {
     /// The client keeps a small block of episodes ahead, at its own pace, and begins those first. So it goes on for a
     /// while when a leader is out of reach; a block goes back when the node drains or nothing is claimed any more.
     pub async fn claim(&self, models: &[ModelName], want: usize, running: &[EpisodeId]) -> Claimed {
-        self.claim_either(models, None, want, running, false).await
+        self.claim_either(models, AgentCode::Own, want, running).await
     }
 
     /// Claims an episode of `models` (all with a running job when empty), or only of `job`, also if a block has others.
@@ -231,8 +232,8 @@ impl Client {
                 return Claimed { wait: Some(format!("job {job} does not run")), ..Claimed::default() };
             }
         }
-        let this = self.clone();
-        self.to_the_end(async move { this.claim_either(&models, job, 1, &[], false).await }).await
+        let (this, code) = (self.clone(), job.map_or(AgentCode::Own, AgentCode::OfJob));
+        self.to_the_end(async move { this.claim_either(&models, code, 1, &[]).await }).await
     }
 
     async fn to_the_end(&self, claim: impl Future<Output = Claimed> + Send + 'static) -> Claimed {
@@ -251,7 +252,7 @@ impl Client {
     /// As [`Client::claim`], for a caller that runs deployed agents. Each assignment names its bundle, the newest that
     /// is known as it begins, whenever it was leased; while a model has none, there are no episodes of it.
     pub async fn claim_deployed(&self, models: &[ModelName], want: usize, running: &[EpisodeId]) -> Claimed {
-        let mut out = self.claim_either(models, None, want, running, true).await;
+        let mut out = self.claim_either(models, AgentCode::Deployed, want, running).await;
         for mut a in std::mem::take(&mut out.assignments) {
             let chosen = self.0.agents.lock().choose(&a);
             match chosen {
@@ -271,19 +272,22 @@ impl Client {
         out
     }
 
-    async fn claim_round(&self, Round { shares, running, job, deployed }: Round<'_>) -> Claimed {
+    async fn claim_round(&self, Round { shares, running, code }: Round<'_>) -> Claimed {
         let inner = &self.0;
         let refusal = inner.core.refuses_work();
         let renews = running.is_some();
         let running = running.unwrap_or_default();
         let wants_any = shares.values().any(|share| *share > 0);
-        let is_of_job = |a: &Assignment| job.is_none_or(|job| a.job == job);
+        let is_of_job = |a: &Assignment| !matches!(code, AgentCode::OfJob(job) if job != a.job);
         let (taken, given_back) = {
             let mut blocks = inner.blocks.lock();
             // A job may have ended since its episodes were leased ahead.
             let known = inner.core.models().running();
             let runs = |a: &Assignment| known.iter().any(|m| m.model == a.model && m.running_job == Some(a.job));
-            let fit = |a: &Assignment| is_of_job(a) && runs(a);
+            // The block is the whole node's, and may have a late answer to a claim for the job's bundle.
+            let is_of_script =
+                |a: &Assignment| known.iter().any(|m| m.model == a.model && m.agents == JobAgents::OfScript);
+            let fit = |a: &Assignment| is_of_job(a) && runs(a) && !(code == AgentCode::Own && is_of_script(a));
             let taken = blocks.take(shares, fit, |id| inner.leases.is_sure(id));
             (taken, blocks.give_back(refusal.is_some(), |a| !runs(a)))
         };
@@ -315,7 +319,8 @@ impl Client {
             let held = [&running[..], &block[..]].concat();
             // For models that were not asked for, only leases held here are renewed.
             let want = shares.get(&model).copied().unwrap_or(0);
-            let refused = inner.agents.lock().refused(&model).filter(|_| deployed).map(ToString::to_string);
+            let refused =
+                inner.agents.lock().refused(&model).filter(|_| code == AgentCode::Deployed).map(ToString::to_string);
             let left = if refused.is_some() { 0 } else { want.saturating_sub(out.count_of(&model)) };
             let left = u32::try_from(left).unwrap_or(u32::MAX);
             if want == 0 && !renews || left == 0 && held.is_empty() && refused.is_none() {
@@ -339,7 +344,7 @@ impl Client {
                 ahead: u32::try_from(ahead).unwrap_or(u32::MAX),
                 block,
                 running,
-                deployed,
+                code,
                 time_limit_s: Some(u32::try_from(inner.config.time_limit.as_secs()).unwrap_or(u32::MAX)),
             };
             let asked = self.clone().ask(model.clone(), claim, left, held);
@@ -373,7 +378,7 @@ impl Client {
             let what = format!("{model}: no answer yet from its leader, which was asked for episodes");
             Pending::new(inner, AwaitedPeer::Leader, what)
         });
-        let deployed = matches!(claim, JobAsk::Claim { deployed: true, .. });
+        let deployed = matches!(claim, JobAsk::Claim { code: AgentCode::Deployed, .. });
         let reply = inner.core.ask_leader(&model, Ask::Job(claim)).await;
         drop(asking);
         if left > 0 {
@@ -431,7 +436,9 @@ impl Client {
         })
     }
 
-    fn why_no_model(&self, models: &[ModelName]) -> String {
+    /// Why none of `models`, or no model at all if that is empty, has a job to ask for episodes.
+    #[must_use]
+    pub fn why_no_model(&self, models: &[ModelName]) -> String {
         let core = &self.0.core;
         let known = core.models().with_private();
         if known.is_empty() && core.is_cut_off() {
@@ -634,6 +641,9 @@ fn describe(model: &ModelName, wait: &WaitReason) -> String {
                 "{model}: this node has no invitation, and runs at most {max} episodes until some have counted; those that it gave back count until their leases end"
             )
         }
+        WaitReason::OfScript => format!(
+            "{model}: its job belongs to a script, and takes other agents only with `clients = \"any\"` or if they are deployed while it runs"
+        ),
         WaitReason::ShutOut => format!("{model}: an owner shut this node out"),
         WaitReason::EvaluationOfInvited => {
             format!("{model}: it is being evaluated, which invited nodes alone do; this one has no invitation")

@@ -1,7 +1,8 @@
 //! Divides a client's free slots among jobs: each goes to the job with the fewest running episodes.
 
 use super::{Claimed, Client};
-use starling_protocol::{EpisodeId, JobId, ModelName};
+use starling_protocol::wire::AgentCode;
+use starling_protocol::{EpisodeId, ModelName};
 use std::collections::BTreeMap;
 
 /// What one round of a claim asks of the leaders.
@@ -10,8 +11,7 @@ pub(super) struct Round<'a> {
     pub(super) shares: &'a BTreeMap<ModelName, usize>,
     /// The episodes whose leases are renewed; `None` if an earlier round has done that.
     pub(super) running: Option<&'a [EpisodeId]>,
-    pub(super) job: Option<JobId>,
-    pub(super) deployed: bool,
+    pub(super) code: AgentCode,
 }
 
 impl Client {
@@ -19,10 +19,9 @@ impl Client {
     pub(super) async fn claim_either(
         &self,
         models: &[ModelName],
-        job: Option<JobId>,
+        code: AgentCode,
         want: usize,
         running: &[EpisodeId],
-        deployed: bool,
     ) -> Claimed {
         let want = if self.0.core.refuses_work().is_some() { 0 } else { want };
         let mut open: Vec<ModelName> = self.0.core.models().running().into_iter().map(|a| a.model).collect();
@@ -33,7 +32,7 @@ impl Client {
         let mut running = Some(running);
         loop {
             let shares = self.divide(want - all.assignments.len(), &open);
-            let claimed = self.claim_round(Round { shares: &shares, running: running.take(), job, deployed }).await;
+            let claimed = self.claim_round(Round { shares: &shares, running: running.take(), code }).await;
             let mut turns = self.0.turns.lock();
             for assignment in &claimed.assignments {
                 turns.retain(|model| *model != assignment.model);

@@ -9,13 +9,13 @@ use std::sync::Arc;
 use openraft::EntryPayload;
 use serde::{Serialize, de::DeserializeOwned};
 use starling_protocol::codec::stored::{decode, encode};
-use starling_protocol::control::{Applied, ControlEntry, ModelState, StepCommitted};
+use starling_protocol::control::{Applied, ModelState, StepCommitted};
 use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::{Lineage, ModelName, NodeId, PolicyVersion, Term};
 use starling_storage::schema::raft_meta_key;
 use starling_storage::{
-    Batch, Durability, Family, RaftLog, RaftMeta, SharedStore, StoreError, blobs, consumed, given_up, steps,
+    Batch, Durability, Family, RaftLog, RaftMeta, SharedStore, StoreError, blobs, consumed, given_up, named, steps,
 };
 
 use crate::runtime::blocking;
@@ -191,6 +191,13 @@ impl Disk {
         self.write(|log| optimizer_states::note(log.store(), log.group(), version, state))
     }
 
+    /// Notes manifests that the model has no more use for, which the collector may never have seen in its state.
+    pub(super) fn note_released(&self, manifests: &[Manifest]) {
+        if let Err(error) = named::add(self.log.store(), self.group(), manifests) {
+            tracing::debug!(%error, "the collector will take files that the model has given up for uploads");
+        }
+    }
+
     /// Opens a new branch from the applied state and the log behind it, with `opener` as its only member, in one write.
     /// `known` is the greatest generation that the opener heard of. Log ids go on growing, so that whoever joins gets a
     /// snapshot.
@@ -219,9 +226,7 @@ impl Disk {
                     let entry_term = Term(entry.log_id.committed_leader_id().term);
                     let taken = payload.0.into_inner().taken_over(fork, &before.branch, &lineage.branch);
                     let answer = applied.state.apply(entry_term, &taken);
-                    if let (Applied::Yes, ControlEntry::StepCommitted(step)) = (answer, taken) {
-                        taken_over.push(*step);
-                    }
+                    taken_over.extend(taken.into_step().filter(|_| answer == Applied::Yes));
                 }
             }
         }

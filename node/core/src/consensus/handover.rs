@@ -103,7 +103,7 @@ impl Groups {
     /// Whether this node's operator lets it serve `model`.
     #[must_use]
     pub fn may_serve(&self, model: &ModelName) -> bool {
-        self.config.served_models.is_empty() || self.config.served_models.contains(model)
+        self.config.served_models.is_empty() || model.is_among(&self.config.served_models)
     }
 
     /// Whether a model that was moved to `chosen` is to be served by `node`.

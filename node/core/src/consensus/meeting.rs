@@ -20,7 +20,8 @@ use starling_protocol::codec::Verbatim;
 use starling_protocol::control::{Applied, ControlEntry};
 use starling_protocol::meeting::BranchSummary;
 use starling_protocol::pin::PinnedVersion;
-use starling_protocol::wire::LeaderReply;
+use starling_protocol::run::CarriedRun;
+use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{Branch, Lineage, ModelName, NodeId};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -274,13 +275,20 @@ impl Groups {
     /// As the winner's leader, logs what only `loser` has. Succeeds once the loser can be invited.
     async fn merge(&self, group: &Group, loser: &Rival) -> Result<(), MeetingError> {
         let node = loser.node;
-        if let Some(merge) = BranchSummary::of(&group.state.get()).merge_of(&loser.summary) {
+        if let Some(mut merge) = BranchSummary::of(&group.state.get()).merge_of(&loser.summary) {
+            for run in &mut merge.runs {
+                self.fetch_run(group, run, node).await?;
+            }
             for version in &merge.set_aside {
                 let fetched = self.fetch_version(group, &version.as_pin(), Some(node)).await;
                 // Other weights may be on a machine that is switched off, which keeps them because the log names them.
                 if !loser.summary.set_aside.contains(version) {
                     fetched.map_err(|source| MeetingError::Weights { node, source })?;
                 }
+            }
+            let lost = BranchSummary::of(&group.state.get()).jobs_lost(&loser.summary);
+            if !lost.is_empty() {
+                tracing::warn!(model = %group.model, ?lost, "the records of these jobs end with their branch");
             }
             let set_aside: Vec<String> = merge.set_aside.iter().map(|version| version.name()).collect();
             let written = self.write(group, Verbatim::new(ControlEntry::BranchMerged(Box::new(merge)))).await;
@@ -292,6 +300,25 @@ impl Groups {
         }
         let is_ready = loser.summary.ready_for == Some(group.lineage.branch);
         if is_ready { Ok(()) } else { Err(MeetingError::LoserNotReady { node }) }
+    }
+
+    /// Fetches the steps of a run that only `loser` has, which it deletes when it leaves its branch. The run's other files
+    /// may be on another of its members, which keeps them because the log names them.
+    async fn fetch_run(&self, group: &Group, run: &mut CarriedRun, loser: NodeId) -> Result<(), MeetingError> {
+        let no_steps = |reason| MeetingError::NoSummary { node: loser, reason };
+        if let (None, Some(first)) = (&run.steps, run.jobs.first()) {
+            let reply = self.ask_member(group, loser, Ask::StepsOfRun(first.job)).await.map_err(no_steps)?;
+            let LeaderReply::StepsOfRun(steps) = reply else {
+                return Err(no_steps(MemberError::UnexpectedReply(Box::new(reply))));
+            };
+            let held = Box::pin(self.blobs.hold(&steps, &[loser])).await;
+            held.map_err(|source| MeetingError::Weights { node: loser, source })?;
+            run.steps = Some(steps);
+        }
+        for kept in &run.results.versions {
+            let _elsewhere = self.fetch_version(group, &kept.weights, Some(loser)).await;
+        }
+        Ok(())
     }
 
     /// Checks that the autopilot may invite `node`, which it must not do before the branches were compared.

@@ -6,10 +6,11 @@ use openraft::errors::{ClientWriteError, ForwardReason, LinearizableReadError, R
 use openraft::impls::ProgressResponder;
 use openraft::raft::linearizable_read::LinearizerOption;
 use starling_protocol::codec::Verbatim;
-use starling_protocol::control::{Applied, ControlEntry};
+use starling_protocol::control::{Applied, ControlEntry, ModelState};
 use starling_protocol::pin;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::{RosterError, SignedDecision};
+use starling_protocol::run::Run;
 use starling_protocol::wire::LeaderReply;
 use starling_protocol::{ModelName, NodeId, Term};
 use tokio::time::{Instant, sleep, timeout};
@@ -93,7 +94,7 @@ impl Groups {
             // on it.
             ControlEntry::JobSubmitted { spec, .. } => Ok(spec.validate()?),
             ControlEntry::Decided(decision) => self.check_decision(from, group, decision),
-            // The names of the best versions are the leader's, and each new one replaces the oldest.
+            // Release 0.6.0 gave these names, and each new one would replace the oldest.
             ControlEntry::VersionPinned { name, pin: Some(_) } if pin::is_automatic(name) => {
                 Err(ProposalRefusal::ReservedPin(name.clone()))
             }
@@ -104,9 +105,15 @@ impl Groups {
                 refuse(Action::PinVersion, ProposalRefusal::OwnersOnly("deletes versions that were set aside"))
             }
             ControlEntry::VersionPinned { name, pin: None }
-                if state.pins.get(name).is_none_or(|(_, pin)| pin.pinned_by != Some(from)) =>
+                if state.pins.get(name).is_none_or(|pin| pin.pinned_by != Some(from)) =>
             {
                 refuse(Action::PinVersion, ProposalRefusal::OwnersOnly("removes a pin that this node did not set"))
+            }
+            ControlEntry::RunDeleted { job } if state.run(*job).is_some_and(|run| !is_own(&state, &run, from)) => {
+                refuse(
+                    Action::EndJob,
+                    ProposalRefusal::OwnersOnly("deletes a job that another node submitted or pinned"),
+                )
             }
             _ if from == self.node || state.may_deploy(from) => Ok(()),
             ControlEntry::ModelMoved { .. } => refuse(Action::MoveModel, ProposalRefusal::DeployersOnly),
@@ -147,10 +154,17 @@ impl Groups {
     ) -> Result<Applied, ProposeError> {
         let group = self.group(model).ok_or_else(|| ProposeError::NoGroup(model.clone()))?;
         self.wake_and_await_leader(&group).await;
-        if matches!(entry, ControlEntry::StepCommitted(_)) {
+        if matches!(entry, ControlEntry::StepCommitted(_) | ControlEntry::JobStarted { restart: Some(_), .. }) {
             group.closed.run_until_cancelled(group.unpaused()).await.ok_or(ProposeError::NotLeader(None))?;
         }
         self.append(&group, Some(term), Verbatim::new(entry)).await
+    }
+
+    /// As [`Groups::linearizable_barrier`], but a quiet group first elects a leader.
+    pub(crate) async fn catch_up(&self, model: &ModelName) -> Result<(), ReadError> {
+        let group = self.group(model).ok_or_else(|| ReadError::NoGroup(model.clone()))?;
+        self.wake_and_await_leader(&group).await;
+        self.linearizable_barrier(model).await
     }
 
     pub(super) async fn write(&self, group: &Group, entry: Verbatim<ControlEntry>) -> Result<Applied, ProposeError> {
@@ -245,4 +259,11 @@ impl Groups {
         }
         group.raft.trigger().transfer_leader(to).await.map_err(|_stopped| ReadError::NoGroup(model.clone()))
     }
+}
+
+/// Whether `node` has submitted all jobs of `run`, and set all its pins.
+fn is_own(state: &ModelState, run: &Run<'_>, node: NodeId) -> bool {
+    let mut pins = state.pins_of(run).into_iter().filter(|name| !pin::is_automatic(name));
+    run.jobs().all(|job| job.spec.submitted_by == Some(node))
+        && pins.all(|name| state.pins.get(&name).is_some_and(|pin| pin.pinned_by == Some(node)))
 }

@@ -2,6 +2,7 @@
 //! `Arc` that is replaced, never changed.
 
 use parking_lot::Mutex;
+use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -10,7 +11,7 @@ use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
 use openraft::{EntryPayload, OptionalSend, RaftSnapshotBuilder};
 use starling_protocol::Term;
 use starling_protocol::codec::{decode, encode};
-use starling_protocol::control::{Applied, ControlEntry, ModelState, StepCommitted};
+use starling_protocol::control::{Applied, ControlEntry, ModelState, Refusal, StepCommitted};
 
 use super::disk::{AppliedState, Disk, VALUE_LEN_BYTES_MAX};
 use super::type_config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
@@ -58,7 +59,16 @@ impl StateMachine {
         steps: &mut Vec<(StepCommitted, Term)>,
     ) -> io::Result<()> {
         let (applied, steps) = (self.applied(), std::mem::take(steps));
-        self.disk.run(move |d| d.save_applied(applied, &steps)).await?;
+        let needed: BTreeSet<_> = self.state.needed_manifests().map(|manifest| manifest.hash).collect();
+        let released: Vec<_> =
+            self.feed.get().needed_manifests().filter(|it| !needed.contains(&it.hash)).cloned().collect();
+        let save = move |disk: &Disk| {
+            if !released.is_empty() {
+                disk.note_released(&released);
+            }
+            disk.save_applied(applied, &steps)
+        };
+        self.disk.run(save).await?;
         if !Arc::ptr_eq(&self.state, &self.feed.get()) {
             self.feed.replace(self.state.clone());
         }
@@ -98,10 +108,20 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         Err(forged) => Applied::Refused(forged),
                     };
                     match (&answer, payload.0.into_inner()) {
-                        (Applied::Yes, ControlEntry::StepCommitted(step)) => steps.push((*step, term)),
+                        (Applied::Refused(Refusal::Dropped), ControlEntry::StepCommitted(step)) => {
+                            let step = *step;
+                            let made: Vec<_> =
+                                step.weights_delta.map(|it| it.patch).into_iter().chain([step.weights]).collect();
+                            let note = move |disk: &Disk| {
+                                disk.note_released(&made);
+                                Ok(())
+                            };
+                            self.disk.run(note).await?;
+                        }
                         (_, ControlEntry::OptimizerStateKept { version, state, .. }) => {
                             self.disk.run(move |d| d.note_optimizer_state(version, &state)).await?;
                         }
+                        (Applied::Yes, entry) => steps.extend(entry.into_step().map(|step| (step, term))),
                         _ => {}
                     }
                     answer

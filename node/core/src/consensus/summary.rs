@@ -3,7 +3,7 @@
 use std::io;
 
 use openraft::EntryPayload;
-use starling_protocol::control::{Applied, ControlEntry};
+use starling_protocol::control::Applied;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::meeting::BranchSummary;
 use starling_protocol::wire::{Ask, LeaderReply};
@@ -47,9 +47,7 @@ impl Disk {
         for entry in self.entries(first_unapplied, u64::MAX, usize::MAX)? {
             let EntryPayload::Normal(payload) = entry.payload else { continue };
             let outcome = state.apply(Term(entry.log_id.committed_leader_id().term), &payload.0);
-            if let (Applied::Yes, ControlEntry::StepCommitted(step)) = (outcome, payload.0.into_inner()) {
-                unapplied_steps.push(*step);
-            }
+            unapplied_steps.extend(payload.0.into_inner().into_step().filter(|_| outcome == Applied::Yes));
         }
         if state.model.is_none() {
             return Ok(None);

@@ -19,6 +19,8 @@ impl fmt::Display for LogPayload {
         match &*self.0 {
             ControlEntry::ModelCreated { model, .. } => write!(f, "model {model} created"),
             ControlEntry::JobSubmitted { job, .. } => write!(f, "job {job} submitted"),
+            ControlEntry::JobStarted { job, .. } => write!(f, "job {job} started"),
+            ControlEntry::RunDeleted { job } => write!(f, "job {job} deleted"),
             ControlEntry::StepCommitted(s) => {
                 write!(f, "step to version {} of term {}, {} rollouts", s.version, s.term, s.consumed.len())
             }

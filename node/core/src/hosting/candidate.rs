@@ -207,7 +207,9 @@ impl Candidate {
 /// A job that trains all weights, or merges the adapters of the one before it, is going to replace the base.
 fn can_share_base(state: &ModelState) -> bool {
     let has_adapters = state.made_by_adapters().is_some();
-    let replaces = |job: &JobState| job.spec.trainer.lora.is_none() || has_adapters && job.begins_afresh();
+    let replaces = |job: &JobState| {
+        job.spec.trainer.lora.is_none() || has_adapters && job.started.is_some() && job.begins_afresh()
+    };
     // The versions of former releases may be opened with their adapters merged.
     let may_be_merged = has_adapters && state.weights.as_ref().is_some_and(|it| it.content != Content::Adapted);
     !may_be_merged && !state.running_job().is_some_and(|job| job.spec.steps > 0 && replaces(job))

@@ -11,7 +11,9 @@ use starling_protocol::{EpisodeId, NodeId, Timestamp};
 impl Leader {
     /// The agents that clients are told to run.
     pub(super) fn agent_offer(&self) -> Option<Offer> {
-        self.context.services.groups.state(&self.model)?.get().agent_offer()
+        let original = self.model.original();
+        let state = |model| self.context.services.groups.state(model).map(|state| state.get());
+        state(&self.model)?.agent_offer(state(&original).as_deref())
     }
 
     /// Notes that an agent failed an episode, as a client reports it. Only the lease's holder is heard. How often it

@@ -7,8 +7,9 @@ use starling_protocol::control::{JobEnd, ModelState};
 use starling_protocol::ledger::{CLAIM_MAX, ClaimReply, Ledger};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Level;
-use starling_protocol::wire::{JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
-use starling_protocol::{EpisodeId, NodeId, Timestamp};
+use starling_protocol::script::JobAgents;
+use starling_protocol::wire::{AgentCode, JobAsk, LeaderReply, RolloutAnnouncement, WaitReason};
+use starling_protocol::{EpisodeId, JobId, NodeId, Timestamp};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -21,7 +22,7 @@ pub(super) struct Claim {
     pub(super) ahead: u32,
     pub(super) block: Vec<SignedLease>,
     pub(super) running: Vec<SignedLease>,
-    pub(super) deployed: bool,
+    pub(super) code: AgentCode,
     pub(super) time_limit_s: Option<u32>,
 }
 
@@ -31,7 +32,7 @@ impl Leader {
         let why = if denied.why.level == Level::ShutOut { WaitReason::ShutOut } else { WaitReason::NoStrangers };
         let running = match ask {
             JobAsk::Claim { running, block, .. } => [running, block].concat(),
-            JobAsk::ClaimForTask | JobAsk::ClaimGroup => Vec::new(),
+            JobAsk::ClaimForTask | JobAsk::ClaimGroup(_) => Vec::new(),
             JobAsk::Collection { .. } => return LeaderReply::Collection(Err(why)),
             JobAsk::Announce { .. }
             | JobAsk::Abort { .. }
@@ -85,7 +86,8 @@ impl Leader {
         open: Option<&mut OpenJob>,
         claim: Claim,
     ) -> LeaderReply {
-        let agents = if claim.deployed { self.agent_offer().map(Box::new) } else { None };
+        let is_deployed = claim.code == AgentCode::Deployed;
+        let agents = if is_deployed { self.agent_offer().map(Box::new) } else { None };
         let begun: Vec<EpisodeId> = claim.running.iter().map(|lease| lease.held.episode).collect();
         let stocked = claim.block.len();
         let held: Vec<SignedLease> = claim.running.into_iter().chain(claim.block).collect();
@@ -95,13 +97,18 @@ impl Leader {
             let (revoked, wait) = (stopped(state, &held), Some(self.why_closed()));
             return LeaderReply::Assigned { assignments: Vec::new(), revoked, wait, retry_ms: 0, agents };
         };
-        if claim.deployed {
+        if is_deployed {
             open.trials.note_runner(now, from);
         }
-        let held_back = match (open.ledger.job().spec.has_callers_tasks(), claim.deployed && agents.is_none()) {
-            (true, _) => Some(WaitReason::TasksOfCallers),
-            (false, true) => Some(WaitReason::NoAgent),
-            (false, false) => None,
+        let job = open.ledger.job();
+        let is_of_script = job.spec.agents() == JobAgents::OfScript;
+        let is_jobs_code = claim.code == AgentCode::OfJob(job.job) || agents.is_some();
+        let held_back = if job.spec.has_callers_tasks() {
+            Some(WaitReason::TasksOfCallers)
+        } else if is_of_script && !is_jobs_code && claim.want > 0 {
+            Some(WaitReason::OfScript)
+        } else {
+            (is_deployed && agents.is_none()).then_some(WaitReason::NoAgent)
         };
         let want = if held_back.is_some() { 0 } else { claim.want as usize };
         let (running, mut revoked) = self.renewable(&open.ledger, from, held);
@@ -110,7 +117,8 @@ impl Leader {
             None => {
                 let running: Vec<HeldLease> = running.iter().map(|lease| lease.held.clone()).collect();
                 let mut reply = open.ledger.handle_claim(now, from, want, stocked, &running);
-                if reply.assignments.len() == want.min(CLAIM_MAX) && held_back.is_none() {
+                // A node's other agents would keep a block alive after its script has ended.
+                if reply.assignments.len() == want.min(CLAIM_MAX) && held_back.is_none() && !is_of_script {
                     let ahead = (claim.ahead as usize).min(CLAIM_MAX);
                     reply.assignments.extend(open.ledger.handle_reserve(now, from, ahead, stocked));
                 }
@@ -127,10 +135,12 @@ impl Leader {
         }
         revoked.extend(lost);
         let wait = held_back.or(wait);
-        if !matches!(wait, Some(WaitReason::TasksOfCallers | WaitReason::EvaluationOfInvited)) {
+        if !matches!(wait, Some(WaitReason::TasksOfCallers | WaitReason::EvaluationOfInvited | WaitReason::OfScript)) {
             self.note_claimed();
         }
-        let retry_ms = wait.as_ref().map_or(0, |_| millis(open.ledger.retry_after()));
+        // The pause is for the whole node, on which the job's script may run too.
+        let retry_ms =
+            wait.as_ref().filter(|why| **why != WaitReason::OfScript).map_or(0, |_| millis(open.ledger.retry_after()));
         LeaderReply::Assigned { assignments, revoked, wait, retry_ms, agents }
     }
 
@@ -140,8 +150,9 @@ impl Leader {
         (now, from): (Timestamp, NodeId),
         state: &ModelState,
         open: Option<&mut OpenJob>,
+        job: JobId,
     ) -> LeaderReply {
-        match open {
+        match open.filter(|open| open.ledger.job().job == job) {
             Some(open) if self.slots_of_stranger(state, from).is_none() => {
                 self.note_claimed();
                 let given = open.ledger.handle_group_claim(now, from);
@@ -154,7 +165,7 @@ impl Leader {
                     ahead: 0,
                     block: Vec::new(),
                     running: Vec::new(),
-                    deployed: false,
+                    code: AgentCode::OfJob(job),
                     time_limit_s: None,
                 };
                 self.on_claim((now, from), state, open, one)

@@ -10,6 +10,7 @@ use crate::task_sets::TaskReadError;
 use starling_compute::ComputeError;
 use starling_protocol::control::Refusal;
 use starling_protocol::formula::FormulaFault;
+use starling_protocol::run::StartError;
 use starling_protocol::{NodeId, PolicyVersion};
 
 /// The leader cannot go on with its work. If it still leads, it starts the term again from the log and the stores.
@@ -32,6 +33,10 @@ pub(super) enum TermError {
     NoWeights,
     #[error("the model has no config.json")]
     NoConfig,
+    #[error(transparent)]
+    Start(#[from] StartError),
+    #[error("the weights from which the job starts: {0}")]
+    StartWeights(BlobError),
     #[error("the job's adapters of version {version}: {cause}")]
     Adapters { version: PolicyVersion, cause: BlobError },
     #[error("the job's first weights, which its KL or its adapters need: {0}")]

@@ -6,10 +6,10 @@ use starling_checkpoint::{ModelShape, processor};
 use starling_compute::{
     ComputeError, DevicePermit, ModelSize, ModelWeights, SmallFiles, StepTrainer, TrainerStart, WeightFiles,
 };
+use starling_protocol::NodeId;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::DeltaManifest;
-use starling_protocol::{NodeId, PolicyVersion};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
@@ -70,7 +70,7 @@ pub(super) async fn load_trainer(
     };
     let (holders, delta) = (with_holders(&state.weights_holders), state.weights_delta.as_ref());
     // The weights before the run's first step, once it has made one.
-    let first = state.reference.as_ref().filter(|r| r.job == job.job || job.spec.resumes.is_some());
+    let first = state.reference.as_ref().filter(|r| r.job == job.job || job.spec.steps_before() > 0);
     let open_first = async || match first {
         Some(r) => {
             blobs.open(&r.weights, &with_holders(&r.holders)).await.map(Some).map_err(TermError::ReferenceWeights)
@@ -95,13 +95,7 @@ pub(super) async fn load_trainer(
         }
     };
     let optimizer_state = async {
-        // Gradients of transcripts and of rewards differ in scale, so neither kind of job takes the other's moments.
-        let previous = state.jobs.iter().rfind(|other| other.job != job.job && other.steps > 0);
-        let goes_on = !has_adapters && previous.is_none_or(|other| other.spec.supervised == job.spec.supervised);
-        // A state of version 0 came with a copy, and is only for a job that resumes.
-        let is_inherited = |version: &PolicyVersion| goes_on && job.spec.resumes.is_none() && version.steps() > 0;
-        let of_job = |version: &PolicyVersion| is_inherited(version) || job.reaches_back_to(*version, state.version);
-        let found = state.optimizer_state.as_ref().filter(|(version, _)| of_job(version));
+        let found = state.optimizer_state.as_ref().filter(|(version, _)| job.reaches_back_to(*version, state.version));
         let Some((version, m)) = found else { return Ok(None) };
         // Moments some versions old are better than none; they must not keep a model from training.
         Ok(match blobs.open(m, &with_holders(&state.optimizer_holders)).await {

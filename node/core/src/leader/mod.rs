@@ -51,6 +51,7 @@ use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
 use starling_protocol::ledger::{Ledger, LedgerCounts};
 use starling_protocol::roster::Strangers;
+use starling_protocol::script::JobAgents;
 use starling_protocol::shared_step::StepShares;
 use starling_protocol::status::{Activity, Blocker, LedgerStatus};
 use starling_protocol::volunteers::{ExcludedCalls, Fault, Pool};
@@ -305,6 +306,9 @@ impl Leader {
         if is_quiet && job.strangers == Strangers::Trusted && evaluates() {
             return "; no invited client asks for episodes, and untrusted clients cannot run evaluations".into();
         }
+        if is_quiet && job.agents() == JobAgents::OfScript {
+            return "; no script asks for episodes, and clients' own agents do not run a script's job".into();
+        }
         if !job.has_callers_tasks() {
             return if is_quiet { "; no client asks for episodes".into() } else { partners::describe_jobless(self) };
         }
@@ -336,8 +340,8 @@ impl Leader {
         let runs = |o: &&mut OpenJob| state.running_job().is_some_and(|j| j.job == o.ledger.job().job);
         let open = open.as_mut().filter(|o| o.term == view.term).filter(runs);
         Some(match ask {
-            JobAsk::Claim { want, ahead, block, running, deployed, time_limit_s } => {
-                let claim = Claim { want, ahead, block, running, deployed, time_limit_s };
+            JobAsk::Claim { want, ahead, block, running, code, time_limit_s } => {
+                let claim = Claim { want, ahead, block, running, code, time_limit_s };
                 self.on_claim((now, from), &state, open, claim)
             }
             JobAsk::Announce { rollouts } => {
@@ -347,7 +351,7 @@ impl Leader {
                 }
                 LeaderReply::Done
             }
-            JobAsk::ClaimGroup => self.on_claim_group((now, from), &state, open),
+            JobAsk::ClaimGroup(job) => self.on_claim_group((now, from), &state, open, job),
             JobAsk::ClaimForTask => {
                 let (assignments, wait) = self.on_claim_for_task((now, from), &state, open);
                 LeaderReply::Assigned { assignments, revoked: Vec::new(), wait, retry_ms: 0, agents: None }

@@ -74,6 +74,6 @@ async fn is_done(leader: &Leader, model: &ModelName, job: &JobState) -> Option<b
     let of_callers: Vec<_> = message.jobs.iter().filter(|j| j.callers).collect();
     // The job has steps, so its partner has learned from them; before the first step only a job submitted later counts.
     let steps = leader.with_ledger(|l| l.job().steps)?;
-    let beside = |j: &&JobStatus| steps > 0 || j.at >= job.at;
+    let beside = |j: &&JobStatus| steps > 0 || j.resumed_at >= job.at;
     Some(of_callers.iter().all(|j| j.end.is_some()) && of_callers.iter().any(beside))
 }

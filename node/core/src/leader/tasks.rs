@@ -41,7 +41,7 @@ impl Leader {
         if let JobAsk::TaskLine { episode, offset, len_bytes } = ask {
             return Some(self.on_task_line(from, episode, offset, len_bytes).await);
         }
-        let is_group = ask == JobAsk::ClaimGroup;
+        let is_group = matches!(ask, JobAsk::ClaimGroup(_));
         let mut reply = self.on_ledger_ask(from, ask)?;
         if let LeaderReply::Assigned { assignments, .. } = &mut reply
             && let Err(why) = self.add_lines(from, assignments, is_group).await

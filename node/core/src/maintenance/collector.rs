@@ -1,40 +1,41 @@
-//! The collector deletes rollouts some time after a step consumed them, and chunks and files that no state names.
-//!
-//! A rollout goes only when this node's own log says that a committed step consumed it, and when, or that it
-//! cannot count any more (I4).
+//! The collector deletes the rollouts, chunks and files that nobody needs, and the history that exceeds its quota.
 
 use super::MaintenanceConfig;
-use super::named::{Hashes, Named};
-use starling_protocol::consumed::CONSUMED_STEPS_KEPT;
+use super::episodes::{Episodes, jobs_gone};
+use super::named::{Hashes, Named, OfEarlierRun};
+use super::released::Released;
 use starling_protocol::control::ModelState;
 use starling_protocol::manifest::CHUNK_LEN_BYTES;
 use starling_protocol::manifest::Manifest;
-use starling_protocol::rollout::read_rollout;
-use starling_protocol::{Hash, JobId, ModelName, PolicyVersion, RolloutId, Timestamp};
-use starling_storage::by_use::{self, RolloutUse};
+use starling_protocol::{Hash, JobId, ModelName, Timestamp};
 use starling_storage::files::{self, StoredFile};
 use starling_storage::images::{self, ImageUse};
-use starling_storage::{Store, StoreError, blobs, rollouts, steps};
+use starling_storage::{Store, StoreError, blobs, unreclaimed};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Bound;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Rows of the index of rollouts looked at in a step: about 10 ms.
-const ROLLOUT_ROWS: usize = 2048;
+/// The time within which a running node frees the disk space of a deleted run or a dropped model. It takes longer only
+/// for more than 500,000 episodes, or for the time that copying a database of many GiB takes.
+pub const SPACE_FREED_WITHIN: Duration = Duration::from_secs(120);
+
 /// Rows of the index of chunks looked at in a step: 4 GiB of chunks.
 const BLOB_ROWS: usize = 4096;
 /// Orphans remembered: 64 Ki × 80 bytes = 5 MiB. More are noticed when these are deleted.
 const ORPHANS_MAX: usize = 1 << 16;
 /// How long the weights and optimizer states of former steps are kept: another node may be fetching them.
-const SUPERSEDED_KEPT: Duration = Duration::from_secs(60);
+pub(super) const SUPERSEDED_KEPT: Duration = Duration::from_secs(60);
 /// Deleted bytes that are worth a [`Store::reclaim`], which copies the live data in the same files.
 const RECLAIM_BYTES: u64 = 256 << 20;
 /// A reclaim gives back at least one part in so many of the store: it copies three times that at most.
 const RECLAIM_SHARE: u64 = 4;
 
-/// Rollouts that cannot count any more are read to learn their age: so often in the time for which they are kept.
-const LEFT_OVER_LOOKS: u32 = 24;
+/// After a user's deletion, a reclaim is worth one part in so many.
+const ORDERED_RECLAIM_SHARE: u64 = 100;
+/// Beats beside [`SUPERSEDED_KEPT`] until all chunks of a user's deletion have been seen without a use, and deleted.
+const ORDERED_RECLAIM_BEATS: u32 = 4;
+
 /// Rollouts that expired while the node was off stay for so long after its start, so that its owner can still export them.
 const KEPT_AFTER_START: Duration = Duration::from_secs(600);
 
@@ -61,27 +62,63 @@ pub struct Collected {
     pub blobs: u64,
     /// Bytes of these chunks.
     pub blob_bytes: u64,
+    /// Bytes among these and the rollouts whose space only a reclaim gives back.
+    pub database_bytes: u64,
+    /// Whether the caller should run [`Store::reclaim`], which can take minutes.
+    pub wants_reclaim: bool,
     /// Whether both walks began anew: everything was looked at.
     pub wrapped: bool,
+}
+
+impl Collected {
+    pub(super) fn count_file(&mut self, len_bytes: u64) {
+        self.blobs += len_bytes.div_ceil(CHUNK_LEN_BYTES as u64);
+        self.blob_bytes += len_bytes;
+    }
+
+    pub(super) fn count_chunk(&mut self, len_bytes: u64) {
+        self.blobs += 1;
+        self.blob_bytes += len_bytes;
+        self.database_bytes += len_bytes;
+    }
 }
 
 /// The walk over rollouts and chunks, a piece at a time.
 #[derive(Clone, Debug, Default)]
 pub struct Collector {
-    /// Until then no rollout is deleted, unless the disk is full.
+    /// Until then no rollout is deleted for its age, unless the disk is full.
     rollouts_kept_until: Timestamp,
-    rollouts_after: Option<(JobId, RolloutId)>,
-    /// The time when each job was first seen to be over.
-    over_since: BTreeMap<JobId, Timestamp>,
-    /// The time when the rollouts of each job were last read, and the job whose rollouts are being read.
-    looked_at: BTreeMap<JobId, Timestamp>,
-    looks_at: Option<JobId>,
+    episodes: Episodes,
+    released: Released,
+    /// The deletions as of the last step.
+    seen: Deletions,
+    /// The time at which the space of a user's deletion is reclaimed.
+    reclaims_at: Option<Timestamp>,
     blobs_after: Option<Hash>,
     /// Chunks that no state names.
     orphans: BTreeMap<Hash, Orphan>,
     /// Files that no state names, each with its length: one that still grows is being fetched.
     orphan_files: BTreeMap<Hash, (Orphan, u64)>,
-    unreclaimed_bytes: u64,
+    /// `None` before it is read from the store.
+    unreclaimed_bytes: Option<u64>,
+}
+
+/// What users have deleted.
+#[derive(Clone, Debug, Default)]
+struct Deletions {
+    jobs: BTreeSet<JobId>,
+    models: BTreeSet<ModelName>,
+}
+
+impl Deletions {
+    fn of(models: &[(ModelName, Arc<ModelState>)]) -> Self {
+        let dropped = models.iter().filter(|(_, state)| state.dropped).map(|(model, _)| model.clone());
+        Self { jobs: jobs_gone(models), models: dropped.collect() }
+    }
+
+    fn has_more_than(&self, before: &Self) -> bool {
+        !self.models.is_subset(&before.models) || !self.jobs.is_subset(&before.jobs)
+    }
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -105,11 +142,20 @@ impl Collector {
     /// The collector of a node that starts at `now`.
     #[must_use]
     pub fn starting_at(now: Timestamp, config: &MaintenanceConfig) -> Self {
-        Self { rollouts_kept_until: now + config.rollouts_kept.min(KEPT_AFTER_START), ..Self::default() }
+        let kept = config.rollouts_kept.unwrap_or_default().min(KEPT_AFTER_START);
+        Self { rollouts_kept_until: now + kept, ..Self::default() }
     }
 
-    /// Looks at one page of rollouts, one of chunks, and all files. With `full`, the space is given back to the disk as soon as
-    /// anything was deleted.
+    /// Whether data waits for its deletion, so that the next step should not be put off.
+    pub(super) fn is_busy(&self, models: &[(ModelName, Arc<ModelState>)]) -> bool {
+        self.reclaims_at.is_some()
+            || !self.released.is_empty()
+            || self.episodes.is_behind()
+            || Deletions::of(models).has_more_than(&self.seen)
+    }
+
+    /// Looks at one page of rollouts, one of chunks, and all files. With `full`, a reclaim is wanted as soon as
+    /// anything was deleted. A full disk deletes nothing that would otherwise stay.
     ///
     /// # Errors
     /// As [`Store::write`] and [`Store::get`]; the next step goes on.
@@ -120,104 +166,101 @@ impl Collector {
         config: &MaintenanceConfig,
         full: bool,
     ) -> Result<Collected, StoreError> {
+        let live = known.models.iter().filter(|(_, state)| !state.dropped);
+        let earlier = live.flat_map(|(model, state)| state.history_manifests().map(move |(at, it)| (at, model, it)));
+        self.step_with(store, known, earlier.collect(), config, full)
+    }
+
+    /// [`Self::step`] with the manifests of `earlier` runs.
+    fn step_with<'a>(
+        &mut self,
+        store: &dyn Store,
+        known: &'a CollectorView,
+        earlier: Vec<(Timestamp, &'a ModelName, &Manifest)>,
+        config: &MaintenanceConfig,
+        full: bool,
+    ) -> Result<Collected, StoreError> {
         let mut done = Collected::default();
-        if full || known.now >= self.rollouts_kept_until {
-            done = self.collect_rollouts(store, known, config)?;
+        let before = std::mem::replace(&mut self.seen, Deletions::of(&known.models));
+        if self.seen.has_more_than(&before) {
+            self.reclaims_at = Some(known.now + SUPERSEDED_KEPT + config.beat * ORDERED_RECLAIM_BEATS);
         }
-        let named = Named::find(store, known, config)?;
-        let of_files = self.collect_files(store, &named.files, known, config)?;
-        let of_blobs = self.collect_blobs(store, &named.chunks, known, config)?;
-        (done.blobs, done.blob_bytes) = (of_blobs.blobs + of_files.blobs, of_blobs.blob_bytes + of_files.blob_bytes);
-        done.wrapped = self.rollouts_after.is_none() && self.blobs_after.is_none();
-        // The lengths of deleted rollouts are not read for this estimate; most have a few KiB.
-        self.unreclaimed_bytes += of_blobs.blob_bytes + done.rollouts * (4 << 10);
-        if (full && self.unreclaimed_bytes > 0) || self.is_worth_a_reclaim(store)? {
-            self.unreclaimed_bytes = 0;
-            store.reclaim()?;
+        let may_expire = full || known.now >= self.rollouts_kept_until;
+        let expired = config.rollouts_kept.filter(|_| may_expire).map(|kept| known.now - kept);
+        let mut named = Named::find(store, known, config, &(&before.models & &self.seen.models))?;
+        // Some of these also write, which a full disk refuses. The others must still make room then.
+        let parts = [
+            self.episodes.clear(store, &self.seen.jobs, &mut done),
+            self.episodes.age(store, known, config, expired, &mut done),
+            self.keep_history(store, &mut named, earlier, config, expired, &mut done)
+                .and_then(|()| self.collect_values(store, &named, known, config, &mut done)),
+            self.plan_reclaim(store, known.now, full, &mut done),
+        ];
+        for part in parts {
+            match part {
+                Err(error @ StoreError::DiskFull { .. }) => tracing::debug!(%error, "a part of the collection waits"),
+                other => other?,
+            }
         }
+        // The last versions of a model that was first seen to be dropped have only been noted.
+        let has_seen_all = self.seen.models.is_subset(&before.models);
+        done.wrapped = has_seen_all && self.episodes.has_wrapped() && self.blobs_after.is_none();
         Ok(done)
     }
 
-    /// Whether a reclaim is due. It copies the remaining data, so it waits until it gives back a share of the store,
-    /// unless the space is needed.
-    fn is_worth_a_reclaim(&self, store: &dyn Store) -> Result<bool, StoreError> {
-        if self.unreclaimed_bytes < RECLAIM_BYTES {
-            return Ok(false);
-        }
-        let is_short = store.headroom_bytes()?.is_some_and(|left| left < self.unreclaimed_bytes);
-        let database_bytes = store.size_bytes()?.saturating_sub(files::size_bytes(store)?);
-        Ok(is_short || self.unreclaimed_bytes >= database_bytes / RECLAIM_SHARE)
-    }
-
-    fn collect_rollouts(
+    /// Deletes the rollouts that the history has no room for, and adds the manifests of earlier runs to `named`.
+    fn keep_history<'a>(
         &mut self,
         store: &dyn Store,
-        known: &CollectorView,
+        named: &mut Named<'a>,
+        earlier: Vec<(Timestamp, &'a ModelName, &Manifest)>,
         config: &MaintenanceConfig,
-    ) -> Result<Collected, StoreError> {
-        let rows = rollouts::page(store, self.rollouts_after, ROLLOUT_ROWS)?;
-        self.rollouts_after = rows.last().filter(|_| rows.len() == ROLLOUT_ROWS).map(|(job, id, _)| (*job, *id));
-        let model_of: BTreeMap<JobId, &ModelName> =
-            known.models.iter().flat_map(|(name, s)| s.jobs.iter().map(move |j| (j.job, name))).collect();
-        let mut committed: BTreeMap<(&ModelName, PolicyVersion), Option<Timestamp>> = BTreeMap::new();
-        let over = jobs_over(&known.models);
-        self.looked_at.retain(|job, _| model_of.contains_key(job));
-        self.over_since.retain(|job, _| over.contains(job));
-        for job in &over {
-            self.over_since.entry(*job).or_insert(known.now);
-        }
-        let (mut dead, mut left_over) = (Vec::new(), Vec::new());
-        for (job, id, by) in rows {
-            if by.is_none()
-                && is_useless(store, &known.models, job, id)?
-                && self.reads(job, known.now, config.rollouts_kept)
-            {
-                let over_since = self.over_since.get(&job).copied().unwrap_or(known.now);
-                match rollouts::get_rollout(store, id) {
-                    Ok(Some(envelope)) if is_past(&envelope, over_since, known.now, config.rollouts_kept) => {
-                        left_over.push((job, id))
-                    }
-                    // A corrupt rollout is set aside by the reader that needs it.
-                    Ok(_) | Err(StoreError::Corrupt { .. }) => {}
-                    Err(e) => return Err(e),
-                }
-            }
-            // I4: a rollout that no step consumed stays, and so does one of a model whose log this node does not have:
-            // its deletion could lose an acknowledged rollout.
-            let (Some(version), Some(model)) = (by, model_of.get(&job).copied()) else { continue };
-            let at = match committed.get(&(model, version)) {
-                Some(at) => *at,
-                None => {
-                    // A replica that came by a snapshot lacks the step itself. The time of a later step is taken, which
-                    // deletes later and is safe.
-                    let at = steps::first_from(store, model, version)?.map(|s| s.at);
-                    committed.insert((model, version), at);
-                    at
-                }
-            };
-            if at.is_some_and(|at| at + config.rollouts_kept <= known.now) {
-                dead.push((job, id));
-            }
-        }
-        if self.rollouts_after.is_none() {
-            self.looks_at = None;
-        }
-        rollouts::delete_rollouts(store, &dead)?;
-        rollouts::delete_left_over(store, &left_over)?;
-        Ok(Collected { rollouts: (dead.len() + left_over.len()) as u64, ..Collected::default() })
+        expired: Option<Timestamp>,
+        done: &mut Collected,
+    ) -> Result<(), StoreError> {
+        let held = named.of_earlier_runs(store, earlier)?;
+        let items: Vec<_> = held.iter().map(OfEarlierRun::item).collect();
+        let evicted = match self.episodes.trim(store, config.history_quota_bytes, expired, &items, done) {
+            Err(StoreError::DiskFull { .. }) => vec![false; items.len()],
+            other => other?,
+        };
+        held.into_iter().zip(evicted).try_for_each(|(of_run, is_evicted)| named.add_earlier(store, of_run, !is_evicted))
     }
 
-    /// Whether it is time to read the rollouts of `job`, which may go on for several pages.
-    fn reads(&mut self, job: JobId, now: Timestamp, kept: Duration) -> bool {
-        if self.looks_at == Some(job) {
-            return true;
-        }
-        let is_due = self.looked_at.get(&job).is_none_or(|at| *at + kept / LEFT_OVER_LOOKS <= now);
-        if is_due {
-            self.looks_at = Some(job);
-            self.looked_at.insert(job, now);
-        }
-        is_due
+    fn collect_values(
+        &mut self,
+        store: &dyn Store,
+        named: &Named<'_>,
+        known: &CollectorView,
+        config: &MaintenanceConfig,
+        done: &mut Collected,
+    ) -> Result<(), StoreError> {
+        self.collect_files(store, &named.files, known, config, done)?;
+        self.collect_blobs(store, &named.chunks, known, config, done)?;
+        self.released.collect(store, named, known, config, done)
+    }
+
+    /// Decides whether a reclaim is due. It copies the remaining data, so it waits until it gives back a share of the
+    /// store, unless the space is needed.
+    fn plan_reclaim(
+        &mut self,
+        store: &dyn Store,
+        now: Timestamp,
+        full: bool,
+        done: &mut Collected,
+    ) -> Result<(), StoreError> {
+        let before = self.unreclaimed_bytes.map_or_else(|| unreclaimed::bytes(store), Ok)?;
+        let bytes = before + done.database_bytes;
+        let is_ordered = self.reclaims_at.take_if(|at| *at <= now && !self.episodes.is_clearing()).is_some();
+        let database_bytes = || Ok::<_, StoreError>(store.size_bytes()?.saturating_sub(files::size_bytes(store)?));
+        let is_short = || Ok::<_, StoreError>(store.headroom_bytes()?.is_some_and(|left| left < bytes));
+        done.wants_reclaim = bytes > 0
+            && (full
+                || is_ordered && bytes >= database_bytes()? / ORDERED_RECLAIM_SHARE
+                || bytes >= RECLAIM_BYTES && (is_short()? || bytes >= database_bytes()? / RECLAIM_SHARE));
+        let left = if done.wants_reclaim { 0 } else { bytes };
+        self.unreclaimed_bytes = Some(left);
+        if left == before { Ok(()) } else { unreclaimed::set(store, left) }
     }
 
     fn collect_files(
@@ -226,8 +269,8 @@ impl Collector {
         Hashes { used, superseded }: &Hashes,
         known: &CollectorView,
         config: &MaintenanceConfig,
-    ) -> Result<Collected, StoreError> {
-        let mut done = Collected::default();
+        done: &mut Collected,
+    ) -> Result<(), StoreError> {
         let before = std::mem::take(&mut self.orphan_files);
         for StoredFile { hash, len_bytes } in files::list(store)?.into_iter().filter(|f| !used.contains(&f.hash)) {
             let seen = before.get(&hash).filter(|(_, len)| *len == len_bytes).map(|(orphan, _)| *orphan);
@@ -238,13 +281,12 @@ impl Collector {
             }
             if orphan.is_due(is_superseded, known.now, config) {
                 files::delete(store, hash)?;
-                done.blobs += len_bytes.div_ceil(CHUNK_LEN_BYTES as u64);
-                done.blob_bytes += len_bytes;
+                done.count_file(len_bytes);
             } else {
                 self.orphan_files.insert(hash, (orphan, len_bytes));
             }
         }
-        Ok(done)
+        Ok(())
     }
 
     fn collect_blobs(
@@ -253,13 +295,13 @@ impl Collector {
         Hashes { used, superseded }: &Hashes,
         known: &CollectorView,
         config: &MaintenanceConfig,
-    ) -> Result<Collected, StoreError> {
+        done: &mut Collected,
+    ) -> Result<(), StoreError> {
         let after = self.blobs_after;
         let rows = blobs::list_blobs(store, after, BLOB_ROWS)?;
         self.blobs_after = rows.last().filter(|_| rows.len() == BLOB_ROWS).map(|(hash, _)| *hash);
         self.forget_the_gone(after, &rows);
         let mut dead = Vec::new();
-        let mut done = Collected::default();
         for (hash, len) in rows {
             let image_use = if used.contains(&hash) { None } else { Some(images::use_of(store, hash)?) };
             if matches!(image_use, None | Some(ImageUse::By(_))) {
@@ -280,12 +322,10 @@ impl Collector {
             if orphan.is_due(is_superseded, known.now, config) {
                 self.orphans.remove(&hash);
                 dead.push(hash);
-                done.blob_bytes += len;
+                done.count_chunk(len);
             }
         }
-        done.blobs = dead.len() as u64;
-        images::delete_unreferenced(store, dead)?;
-        Ok(done)
+        images::delete_unreferenced(store, dead)
     }
 
     /// Forgets orphans between `after` and the end of `rows`, the page behind it, that are not in the store any more:
@@ -301,34 +341,39 @@ impl Collector {
     }
 }
 
-/// Jobs of these models that are over: no step will use their rollouts any more.
-fn jobs_over(models: &[(ModelName, Arc<ModelState>)]) -> BTreeSet<JobId> {
-    let jobs = models.iter().flat_map(|(_, state)| &state.jobs);
-    jobs.filter(|job| job.end.is_some()).map(|job| job.job).collect()
-}
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use starling_storage::{Durability, MemoryStore, history, rollouts};
 
-/// Whether an unconsumed rollout cannot count any more: its job or its evaluation is over, or it is far too stale.
-pub(super) fn is_useless(
-    store: &dyn Store,
-    models: &[(ModelName, Arc<ModelState>)],
-    job: JobId,
-    id: RolloutId,
-) -> Result<bool, StoreError> {
-    let found =
-        models.iter().find_map(|(_, state)| Some((state.version, state.jobs.iter().rfind(|it| it.job == job)?)));
-    let Some((version, job)) = found else { return Ok(false) };
-    if job.end.is_some() {
-        return Ok(true);
+    #[test]
+    fn earlier_runs_share_the_quota_with_episodes_and_what_a_model_needs_takes_none_of_it() {
+        let (store, job, model) = (MemoryStore::new(), JobId([1; 16]), ModelName::new("m").unwrap());
+        let [served, old, new] = [1, 2, 3].map(|byte| blobs::put_manifest_bytes(&store, &[byte; 100]).unwrap());
+        let elsewhere = Manifest::of(&[4; 100]);
+        let id = rollouts::put_envelopes(&store, &[(&[5; 100], job)], Durability::Synced).unwrap()[0];
+        history::add(&store, &[history::Entry { at: Timestamp(3), job, id, len_bytes: 100 }]).unwrap();
+        let state =
+            Arc::new(ModelState { model: Some(model.clone()), weights: Some(served.clone()), ..ModelState::default() });
+        let earlier = [(4, &new), (1, &served), (2, &old), (5, &elsewhere)].map(|(at, it)| (Timestamp(at), &model, it));
+
+        let (mut collector, mut now) = (Collector::default(), Timestamp(10));
+        for (history_quota_bytes, wait, held) in [
+            (300, Duration::from_secs(86_400), [true, true, true, true]),
+            (299, SUPERSEDED_KEPT, [true, false, true, true]),
+            (100, SUPERSEDED_KEPT, [true, false, false, true]),
+            (0, SUPERSEDED_KEPT, [true, false, false, false]),
+        ] {
+            let config = MaintenanceConfig { history_quota_bytes, ..MaintenanceConfig::default() };
+            for passed in [Duration::ZERO, wait] {
+                now = now + passed;
+                let models = vec![(model.clone(), state.clone())];
+                let known = CollectorView { models, superseded: Vec::new(), in_use: Vec::new(), complete: true, now };
+                collector.step_with(&store, &known, earlier.to_vec(), &config, false).unwrap();
+            }
+            let has = |manifest| blobs::is_held(&store, manifest).unwrap();
+            let found = [has(&served), has(&old), rollouts::has_rollout(&store, id).unwrap(), has(&new)];
+            assert_eq!(found, held, "quota {history_quota_bytes}");
+        }
     }
-    Ok(by_use::use_of(store, job.job, id)?.is_some_and(|used_for| match used_for {
-        RolloutUse::Training { oldest_steps } => version.steps().saturating_sub(oldest_steps) > CONSUMED_STEPS_KEPT,
-        RolloutUse::Evaluation(phase) => job.evaluation(phase).is_some(),
-    }))
-}
-
-/// Whether the episode of a useless rollout ended so long ago that the rollout may be deleted. All holders
-/// come to the same answer, so that none restores what another deletes. An episode that claims to end later than its job
-/// did goes with the job: its gateway's clock may be wrong, or say that the disk is never to be free again.
-pub(super) fn is_past(envelope: &[u8], over_since: Timestamp, now: Timestamp, kept: Duration) -> bool {
-    read_rollout(envelope).is_ok_and(|rollout| rollout.ended.min(over_since) + kept <= now)
 }

@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! beat ─▶ who lives, who is gone for too long ─▶ sweep: a page of rollouts, or one manifest ─▶ copies sent
-//!      └▶ collector: consumed rollouts, old weights, orphans                └▶ who answers for it: protocol::repair
+//!      └▶ collector: the history, old weights, orphans                      └▶ who answers for it: protocol::repair
 //! ```
 //!
 //! A *sweep* goes once over everything that must lie on several nodes. After a change of membership it goes as fast as
@@ -11,14 +11,17 @@
 
 mod collector;
 mod drain;
+mod episodes;
 mod manifests;
 mod named;
+mod quota;
+mod released;
 mod rollouts;
 mod sweep;
 
 use crate::runtime::{blocking, spawn};
 use crate::services::Services;
-pub use collector::{Collected, Collector, CollectorView};
+pub use collector::{Collected, Collector, CollectorView, SPACE_FREED_WITHIN};
 pub use drain::DrainError;
 use parking_lot::Mutex;
 use starling_protocol::control::ModelState;
@@ -59,9 +62,13 @@ pub struct MaintenanceConfig {
     /// A holder that is gone for longer is replaced. Default 30 s: most restarts are over by then, and copying what a
     /// node held for a reboot of it would be in vain. A node that starts waits as long before it copies anything.
     pub grace: Duration,
-    /// How long a rollout is kept after a step consumed it or, if it cannot count any more, after its episode
-    /// ended. Default one day, for people who look at rollouts.
-    pub rollouts_kept: Duration,
+    /// The age at which a rollout moves into the history. It counts from the step that consumed the rollout or, if that
+    /// cannot count any more, from the end of its episode. Default one day.
+    pub history_after: Duration,
+    /// The size of the history, with the optimizer states and peaks of earlier runs. Default 10 GiB.
+    pub history_quota_bytes: u64,
+    /// The age at which a rollout is deleted even if there is room. Default: none.
+    pub rollouts_kept: Option<Duration>,
     /// Committed versions whose weights are kept beside what a model's state names. Default 4.
     pub versions_kept: u64,
     /// How long a chunk must have been of no use before it is deleted. Default one hour: chunks of weights and files
@@ -75,10 +82,19 @@ impl Default for MaintenanceConfig {
             beat: Duration::from_secs(5),
             urgent_beat: Duration::from_millis(200),
             grace: Duration::from_secs(30),
-            rollouts_kept: Duration::from_secs(86_400),
+            history_after: Duration::from_secs(86_400),
+            history_quota_bytes: 10 << 30,
+            rollouts_kept: None,
             versions_kept: 4,
             orphans_kept: Duration::from_secs(3600),
         }
+    }
+}
+
+impl MaintenanceConfig {
+    /// The age up to which no holder deletes a rollout, so that a missing copy is a lost one.
+    fn repaired_for(&self) -> Duration {
+        self.rollouts_kept.map_or(self.history_after, |kept| kept.min(self.history_after))
     }
 }
 
@@ -92,6 +108,7 @@ pub struct Maintenance {
     headroom_bytes: AtomicU64,
     drain: Mutex<drain::Drain>,
     wake: Notify,
+    reclaim: Notify,
 }
 
 impl std::fmt::Debug for Maintenance {
@@ -112,7 +129,9 @@ impl Maintenance {
             drain: Mutex::default(),
             is_out_of_traffic: AtomicBool::new(false),
             wake: Notify::new(),
+            reclaim: Notify::new(),
         });
+        drop(spawn(shutdown.clone().run_until_cancelled_owned(this.clone().reclaim_when_asked())));
         drop(spawn(this.clone().run(shutdown)));
         this
     }
@@ -172,7 +191,7 @@ impl Maintenance {
             if !waiting {
                 sweep.step(&self, &self.holders(absences.away(), leaving), leaving).await;
             }
-            if collected_at.is_none_or(|at| at.elapsed() >= self.collection_interval()) {
+            if collected_at.is_none_or(|at| self.is_collection_due(&collector, at.elapsed())) {
                 collected_at = Some(Instant::now());
                 collector = self.collect(collector).await;
             }
@@ -190,13 +209,27 @@ impl Maintenance {
         }
     }
 
-    /// A collection reads what every model names, so it is rarer with many models while no job fills the disk.
-    fn collection_interval(&self) -> Duration {
-        if *self.intake.lock() == Intake::Full || !self.services.models.running().is_empty() {
-            return self.config.beat;
+    /// A reclaim of a large history takes minutes, in which repairs and deletions must go on.
+    async fn reclaim_when_asked(self: Arc<Self>) {
+        loop {
+            self.reclaim.notified().await;
+            let store = self.services.store.clone();
+            if let Ok(Err(e)) = blocking(move || store.reclaim()).await {
+                tracing::warn!(error = %e, "cannot free the disk space of what was deleted");
+                self.report_trouble(Some(format!("freeing disk space: {e}")));
+            }
         }
-        let beats = self.services.groups.models().len().div_ceil(MODELS_PER_BEAT).max(1);
-        self.config.beat.saturating_mul(u32::try_from(beats).unwrap_or(u32::MAX))
+    }
+
+    /// A collection reads what every model names, so it is rarer with many models while no job fills the disk and nothing
+    /// waits for its deletion.
+    fn is_collection_due(&self, collector: &Collector, since_last: Duration) -> bool {
+        let beats = self.services.groups.models().len().div_ceil(MODELS_PER_BEAT);
+        since_last >= self.config.beat
+            && (since_last >= self.config.beat.saturating_mul(u32::try_from(beats).unwrap_or(u32::MAX))
+                || *self.intake.lock() == Intake::Full
+                || !self.services.models.running().is_empty()
+                || collector.is_busy(&self.states()))
     }
 
     fn live_holders(&self) -> BTreeSet<NodeId> {
@@ -263,6 +296,15 @@ impl Maintenance {
                 superseded.extend(earlier);
             }
         }
+        if !self.services.invited.has(self.services.node()) {
+            // An untrusted server learns of a drop only from the announcement.
+            for model in self.services.models.reported().into_iter().filter(|it| it.dropped).map(|it| it.model) {
+                if models.iter().all(|(known, _)| *known != model) {
+                    let state = ModelState { model: Some(model.clone()), dropped: true, ..ModelState::default() };
+                    models.push((model, Arc::new(state)));
+                }
+            }
+        }
         let known = CollectorView {
             models,
             superseded,
@@ -280,6 +322,9 @@ impl Maintenance {
         let Ok((collector, collected)) = done else { return Collector::default() };
         match collected {
             Ok(c) => {
+                if c.wants_reclaim {
+                    self.reclaim.notify_one();
+                }
                 let mut status = self.status.lock();
                 status.rollouts_deleted += c.rollouts;
                 status.blobs_deleted += c.blobs;

@@ -1,7 +1,7 @@
 //! A page of this node's rollouts: the search for their other holders, and copies for those on too few nodes.
 
 use super::Maintenance;
-use super::collector::{is_past, is_useless};
+use super::episodes::{ended, is_useless, jobs_gone};
 use super::sweep::Piece;
 use crate::runtime::blocking;
 use starling_protocol::control::ModelState;
@@ -9,7 +9,7 @@ use starling_protocol::planted::{self, Bug};
 use starling_protocol::repair::Holders;
 use starling_protocol::rollout::SealedRollout;
 use starling_protocol::{JobId, ModelName, NodeId, RolloutId};
-use starling_storage::{StoreError, rollouts};
+use starling_storage::{StoreError, history, rollouts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -40,14 +40,17 @@ impl Maintenance {
         let store = self.services.store.clone();
         let models = self.states();
         let read = move || {
-            let rows = rollouts::page(&*store, after, PAGE_ROWS)?;
+            // Each node deletes the history by its own quota, and a repair would bring back what it has deleted.
+            let history::Page { mut rows, next } = history::others_after(&*store, after, PAGE_ROWS)?;
+            let gone = jobs_gone(&models);
+            rows.retain(|(job, ..)| !gone.contains(job));
             let mut useless = BTreeSet::new();
             for (job, id, _) in rows.iter().filter(|(_, _, by)| by.is_none()) {
                 useless.extend(is_useless(&*store, &models, *job, *id)?.then_some(*id));
             }
-            Ok::<_, StoreError>((rows, useless))
+            Ok::<_, StoreError>((rows, next, useless))
         };
-        let (rows, useless) = match blocking(read).await {
+        let (rows, end, useless) = match blocking(read).await {
             Ok(Ok(read)) => read,
             Ok(Err(e)) => {
                 tracing::error!(error = %e, "cannot read the index of rollouts");
@@ -56,7 +59,6 @@ impl Maintenance {
             }
             Err(_stopped) => return (Piece::default(), 0),
         };
-        let end = rows.last().filter(|_| rows.len() == PAGE_ROWS).map(|(job, id, _)| (*job, *id));
         let unconsumed: Vec<Cursor> =
             rows.into_iter().filter(|(_, _, by)| by.is_none()).map(|(job, id, _)| (job, id)).collect();
         let checked = unconsumed.len() as u64;
@@ -168,13 +170,14 @@ impl Maintenance {
             return Piece::default();
         }
         let store = self.services.store.clone();
-        let (now, kept) = ((self.services.clock)(), self.config.rollouts_kept);
+        let (now, kept) = ((self.services.clock)(), self.config.repaired_for());
         let read = blocking(move || {
             let (mut loaded, mut corrupt, mut bytes, mut unread) = (Vec::new(), Vec::new(), 0, 0);
             let mut next = None;
             for s in short {
                 match rollouts::get_rollout(&*store, s.id) {
-                    Ok(Some(body)) if useless.contains(&s.id) && is_past(&body, now, now, kept) => {}
+                    Ok(Some(body))
+                        if useless.contains(&s.id) && ended(&body, now).is_some_and(|at| at + kept <= now) => {}
                     Ok(Some(body)) => {
                         let sealed = SealedRollout::of_stored(s.id, body);
                         bytes += sealed.len_bytes_with_images();

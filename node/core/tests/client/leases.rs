@@ -4,7 +4,7 @@ use super::world::{CLIENT, SERVERS, World, request};
 use crate::common::{id, job_spec, model};
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::job::JobSpec;
-use starling_protocol::wire::{Ask, JobAsk, LeaderReply};
+use starling_protocol::wire::{AgentCode, Ask, JobAsk, LeaderReply};
 use starling_protocol::{EpisodeId, JobId};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -123,8 +123,14 @@ async fn a_new_leader_takes_over_a_lease_for_its_holder_alone() {
     world.eventually("the next ledger is open", |w| ledger(w).is_some()).await;
     let shown = |e: &EpisodeId| world.client.lease(*e).unwrap().assignment.signed_lease().unwrap();
     let running = held.iter().map(shown).collect();
-    let claims =
-        Ask::Job(JobAsk::Claim { want: 0, ahead: 0, block: Vec::new(), running, deployed: false, time_limit_s: None });
+    let claims = Ask::Job(JobAsk::Claim {
+        want: 0,
+        ahead: 0,
+        block: Vec::new(),
+        running,
+        code: AgentCode::Own,
+        time_limit_s: None,
+    });
     let thief = &world.nodes[&SERVERS.into_iter().find(|n| *n != old).unwrap()];
     let message = thief.scope.run(thief.core.ask_leader(&model(), claims)).await.unwrap();
     assert!(matches!(&message, LeaderReply::Assigned { revoked, .. } if *revoked == held), "{message:?}");

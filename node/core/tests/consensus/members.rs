@@ -196,12 +196,15 @@ async fn only_members_speak_and_only_they_invite() {
         leader: None,
         version: PolicyVersion(0),
         running_job: None,
+        running_run: None,
         roster: 0,
         trusts_strangers: false,
         checks_strangers: false,
         volunteers: None,
         quiet: false,
         log_len: 0,
+        agents: Default::default(),
+        fork_of: None,
         blocker: None,
     };
     groups.on_announcement(&a);
@@ -345,6 +348,7 @@ async fn a_returning_member_catches_up_with_a_leader_that_its_log_does_not_name(
         leader: None,
         version: world.state(id(4)).version,
         running_job: Some(JOB),
+        running_run: Some(JOB),
         dropped: false,
         roster: 0,
         trusts_strangers: false,
@@ -353,6 +357,8 @@ async fn a_returning_member_catches_up_with_a_leader_that_its_log_does_not_name(
         volunteers: None,
         quiet: false,
         log_len: 0,
+        agents: Default::default(),
+        fork_of: None,
     });
     world.until("it has all steps", Duration::from_secs(8), |w| w.state(id(3)).version.steps() == 400).await;
 }

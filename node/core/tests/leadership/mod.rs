@@ -30,7 +30,7 @@ use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::manifest::{Content, Layout, Manifest};
 use starling_protocol::record::{Fitness, NodeRecord, Pause, Role};
 use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, Sampled, Timeline, Turn, TurnReceipt};
-use starling_protocol::wire::{Ask, JobAsk, LeaderReply};
+use starling_protocol::wire::{AgentCode, Ask, JobAsk, LeaderReply};
 use starling_protocol::{Hash, JobId, NodeId, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::blobs::{has_blob, is_held, missing_chunks};
 use starling_storage::files::FilesWriter;
@@ -204,7 +204,7 @@ async fn lease(w: &World, count: usize) -> Vec<Assignment> {
             ahead: 0,
             block: Vec::new(),
             running: Vec::new(),
-            deployed: false,
+            code: AgentCode::Own,
             time_limit_s: None,
         };
         if let Ok(LeaderReply::Assigned { assignments, .. }) =

@@ -3,17 +3,18 @@
 use super::*;
 
 #[tokio::test(start_paused = true)]
-async fn what_adapters_lie_on_stays_until_another_job_takes_a_step() {
+async fn what_adapters_lie_on_stays_with_their_job() {
     let devices = (1..=2).map(|n| device(n, SECOND)).collect();
     let w = world_that_trains(lora(), devices, 1, MaintenanceConfig::default()).await;
     let first = state(&w, id(1)).weights.clone();
     run_group(&w).await;
-    let base = |w: &World| state(w, id(1)).reference.as_ref().map(|r| r.weights.clone());
+    let job = state(&w, id(1)).running_job().unwrap().job;
+    let base = |w: &World| state(w, id(1)).run(job).unwrap().reference().cloned();
     assert_eq!(base(&w), first);
     replace_job(&w, TrainerSpec::default(), SECOND_JOB).await;
-    assert_eq!(base(&w), first);
     run_group(&w).await;
-    assert_eq!(base(&w), None);
+    assert_eq!(base(&w), first);
+    assert_eq!(state(&w, id(1)).reference, None);
 }
 
 /// Steps of release 0.2.0 name the hash of the merged file, which nobody has stored.

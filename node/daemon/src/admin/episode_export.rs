@@ -11,11 +11,13 @@ use starling_core::runtime::blocking;
 use starling_gateway::Backend;
 use starling_gateway::text::ChatFormat;
 use starling_protocol::assignment::Purpose;
-use starling_protocol::control::JobState;
+use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::rollout::{Rollout, VerifiedRollout};
+use starling_protocol::run::Run;
 use starling_protocol::step::StepCommitted;
-use starling_protocol::{JobId, NodeId, PolicyVersion, RolloutId};
-use starling_storage::{StoreError, consumed, steps};
+use starling_protocol::{JobId, NodeId, RolloutId};
+use starling_storage::{consumed, steps};
+use std::sync::Arc;
 
 /// A rollout has at most 4 MiB.
 const PAGE_LEN: u32 = 32;
@@ -30,21 +32,31 @@ struct PageIds {
 
 pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<EpisodePage, AdminError> {
     let EpisodePageRequest { job, cursor, mut unreachable } = request;
-    let job = job_state(&node, job)?;
-    let format = Backend::chat_format(&*node.backend, &job.spec.model).await.map_err(AdminError::failed)?;
+    let state = state_with(&node, job)?;
+    let run = state.run(job).ok_or_else(|| AdminError::missing(format!("job {job} was deleted")))?;
+    let (jobs, origin): (Vec<JobState>, _) = (run.jobs().cloned().collect(), run.origin().filter(|_| !run.trains()));
+    let model = &run.first_job().spec.model;
+    let format = Backend::chat_format(&*node.backend, model).await.map_err(AdminError::failed)?;
     let mut asked = node.core.invited().holders();
-    asked.retain(|holder| !unreachable.contains(holder) && node.core.invited().has_for(&job.spec.model, *holder));
+    asked.retain(|holder| !unreachable.contains(holder) && node.core.invited().has_for(model, *holder));
     let mut answering = asked.clone();
     let PageIds { ids, step, next } = match cursor {
-        None => of_step(&node, &job, 1, PolicyVersion(0), 0).await?,
-        Some(EpisodeCursor::Step { number, version, offset }) => of_step(&node, &job, number, version, offset).await?,
-        Some(EpisodeCursor::Untrained { after }) => untrained(&node, job.job, after, &mut answering).await?,
+        None => of_step(&node, &run, run.first_step() + 1, 0).await?,
+        Some(EpisodeCursor::Step { number, offset }) => of_step(&node, &run, number, offset).await?,
+        Some(EpisodeCursor::Untrained { submission, after }) => {
+            untrained(&node, &jobs, submission, after, &mut answering).await?
+        }
     };
     let mut found = node.core.rollouts().search(&ids, &mut answering).await;
     found.sort_by_key(|rollout| ids.iter().position(|id| *id == rollout.id));
     unreachable.extend(asked.into_iter().filter(|holder| !answering.contains(holder)));
     let missing = ids.len() - found.len();
     let export = move |VerifiedRollout { id, mut rollout, .. }| {
+        let job = jobs.iter().find(|job| job.job == rollout.job).unwrap_or(&jobs[0]);
+        let evaluated = match rollout.purpose {
+            Purpose::Eval { phase, .. } => origin.as_ref().map_or(job.step_of(phase), |origin| origin.step),
+            Purpose::Train => 0,
+        };
         if let Some((_, step)) = &step {
             set_trained_reward(&mut rollout, id, step, &job.spec);
         } else if rollout.needs_limit_reward() {
@@ -54,15 +66,15 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
             // Only a step records the judges' scores, and the agent's own reward is just a part of the job's.
             rollout.unscored = true;
         }
-        exported(&format, id, &rollout, step.as_ref().map_or(0, |(number, _)| *number))
+        exported(&format, id, &rollout, step.as_ref().map_or(evaluated, |(number, _)| *number))
     };
     let episodes = blocking(move || found.into_iter().map(export).collect()).await.map_err(AdminError::failed)?;
     Ok(EpisodePage { episodes, missing, unreachable, next })
 }
 
-fn job_state(node: &Node, job: JobId) -> Result<JobState, AdminError> {
+fn state_with(node: &Node, job: JobId) -> Result<Arc<ModelState>, AdminError> {
     let mut states = node.core.models().list().into_iter().filter_map(|known| node.core.groups().state(&known.model));
-    states.find_map(|state| state.get().jobs.iter().find(|it| it.job == job).cloned()).ok_or_else(|| {
+    states.find_map(|state| Some(state.get()).filter(|state| state.all_jobs().any(|it| it.job == job))).ok_or_else(|| {
         AdminError::bad(format!(
             "this node has no record of the steps of job {job}: export it on one of its model's voters, which `starling \
              status` lists"
@@ -70,48 +82,41 @@ fn job_state(node: &Node, job: JobId) -> Result<JobState, AdminError> {
     })
 }
 
-/// The rollouts from `offset` on of the job's first step from `version` on.
-async fn of_step(
-    node: &Node,
-    job: &JobState,
-    number: u64,
-    mut version: PolicyVersion,
-    offset: usize,
-) -> Result<PageIds, AdminError> {
-    let store = node.core.store().clone();
-    let model = job.spec.model.clone();
-    let id = job.job;
-    let find = move || -> Result<Option<StepCommitted>, StoreError> {
-        loop {
-            match steps::first_from(&*store, &model, version)? {
-                Some(step) if step.job != id => version = PolicyVersion(step.version.0 + 1),
-                step => return Ok(step),
-            }
-        }
+/// The rollouts from `offset` on of the run's step `number`.
+async fn of_step(node: &Node, run: &Run<'_>, number: u64, offset: usize) -> Result<PageIds, AdminError> {
+    let Some(version) = run.version_of(number).filter(|_| !run.is_carried()) else {
+        let next = Some(EpisodeCursor::Untrained { submission: 0, after: None });
+        return Ok(PageIds { ids: Vec::new(), step: None, next });
     };
-    let Some(step) = blocking(find).await.map_err(AdminError::failed)?.map_err(AdminError::failed)? else {
-        return Ok(PageIds { ids: Vec::new(), step: None, next: Some(EpisodeCursor::Untrained { after: None }) });
-    };
+    let (store, model) = (node.core.store().clone(), run.first_job().spec.model.clone());
+    let step = blocking(move || steps::step(&*store, &model, version)).await.map_err(AdminError::failed)?;
+    // A member that got a snapshot lacks the steps before it.
+    let step = step.map_err(AdminError::failed)?.ok_or_else(|| {
+        AdminError::bad(format!("this node has no record of step {number}: export on a server that took part in it"))
+    })?;
     let ids: Vec<_> = step.consumed.iter().skip(offset).take(PAGE_LEN as usize).copied().collect();
     let next = match offset + ids.len() {
-        offset if offset < step.consumed.len() => EpisodeCursor::Step { number, version: step.version, offset },
-        _ => EpisodeCursor::Step {
-            number: number.saturating_add(1),
-            version: PolicyVersion(step.version.0 + 1),
-            offset: 0,
-        },
+        offset if offset < step.consumed.len() => EpisodeCursor::Step { number, offset },
+        _ => EpisodeCursor::Step { number: number.saturating_add(1), offset: 0 },
     };
     Ok(PageIds { ids, step: Some((number, step)), next: Some(next) })
 }
 
+/// The rollouts behind `after` that no step took, of the run's job with the index `submission`.
 async fn untrained(
     node: &Node,
-    job: JobId,
+    jobs: &[JobState],
+    submission: usize,
     after: Option<RolloutId>,
     holders: &mut Vec<NodeId>,
 ) -> Result<PageIds, AdminError> {
-    let listed = node.core.rollouts().unconsumed_page(job, after, PAGE_LEN, holders).await;
-    let next = listed.last().map(|last| EpisodeCursor::Untrained { after: Some(*last) });
+    let Some(job) = jobs.get(submission) else { return Ok(PageIds { ids: Vec::new(), step: None, next: None }) };
+    let listed = node.core.rollouts().unconsumed_page(job.job, after, PAGE_LEN, holders).await;
+    let next = match listed.last() {
+        Some(last) => Some(EpisodeCursor::Untrained { submission, after: Some(*last) }),
+        None => (submission + 1 < jobs.len())
+            .then_some(EpisodeCursor::Untrained { submission: submission + 1, after: None }),
+    };
     let mut ids = Vec::new();
     for id in listed {
         // A holder outside the model's group does not know which rollouts the steps took.

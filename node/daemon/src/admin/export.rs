@@ -12,26 +12,33 @@ use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use serde_json::{Map, Value};
 use starling_api::adapter_base::{BASE_KEY, GENERATION_CONFIG};
-use starling_api::checkpoint::{CheckpointFiles, MEDIA_TYPE, VERSION_HEADER, write_file};
+use starling_api::checkpoint::{
+    CheckpointFiles, CheckpointVersion, MEDIA_TYPE, STEP_HEADER, VERSION_HEADER, write_file,
+};
 use starling_api::types::models::{CheckpointQuery, ExportDtype, ExportFormat, ExportPart};
 use starling_checkpoint::lora::{self, MergePrecision};
 use starling_checkpoint::processor;
 use starling_checkpoint::{Conversion, LlamaConfig, Precision};
 use starling_compute::ModelWeights;
-use starling_core::NodeCore;
 use starling_core::runtime::blocking;
+use starling_core::{NodeCore, Recency};
 use starling_gateway::text::ChatFormat;
 use starling_protocol::files::FileSink;
 use starling_protocol::manifest::{Layout, Manifest};
+use starling_protocol::words::count;
 use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeMap;
 use std::io::{self, BufWriter, Write};
+use std::sync::Arc;
 use tokio::sync::mpsc;
 
 /// The most bytes in one piece of a download.
 const PIECE_BYTES: usize = 1 << 20;
 /// Pieces that wait for a slow caller: 4 MiB for each download.
 const PIECES_WAITING: usize = 4;
+
+/// The most jobs that a refusal names.
+const NAMED_MAX: usize = 5;
 
 pub(super) const CARD: &str = "README.md";
 
@@ -72,7 +79,7 @@ fn with_stop_tokens(files: &SmallFiles, format: &ChatFormat) -> Option<(String, 
 
 /// The files of a checkpoint, from wherever the mesh has its weights.
 pub(super) async fn files(
-    core: &NodeCore,
+    core: &Arc<NodeCore>,
     model: &ModelName,
     CheckpointQuery { part, version, dtype, format, thank_volunteers }: CheckpointQuery,
 ) -> Result<CheckpointFiles, AdminError> {
@@ -84,30 +91,34 @@ pub(super) async fn files(
         (ExportDtype::Bf16, _) => Precision::Bf16,
         (ExportDtype::Auto, _) => Precision::Own,
     };
-    let export = Version::named(core, model, version.as_deref()).await?;
+    let export = Version::named(core, model, version.as_deref(), false).await?;
+    let is_named = version.is_some() || export.is_of_job;
+    if !is_named && part != ExportPart::Base {
+        export.check_trained().await?;
+    }
     let mut thanks = String::new();
     if thank_volunteers {
         if part == ExportPart::Base {
             return Err(AdminError::bad("thank_volunteers: expected the part `model` or `adapter`, got `base`"));
         }
-        let steps = core.steps(model, PolicyVersion::default()).await.map_err(AdminError::failed)?;
-        thanks = super::thanks::section(
-            steps.iter().filter(|step| step.version <= export.version).map(|step| &step.metrics),
-        );
+        let mut steps = core.steps(&export.model, PolicyVersion::default()).await.map_err(AdminError::failed)?;
+        steps.retain(|step| export.found.ancestors.iter().any(|(job, last)| job.job == step.job && step.step <= *last));
+        thanks = super::thanks::section(steps.iter().map(|step| &step.metrics));
     }
     match part {
         _ if format == Some(ExportFormat::Gguf) => {
-            super::export_gguf::files(&export, part, version.is_some(), dtype, &thanks).await
+            super::export_gguf::files(&export, part, is_named, dtype, &thanks).await
         }
         ExportPart::Model => export.merged(precision, &thanks).await,
         ExportPart::Adapter => export.adapter(&thanks).await,
-        ExportPart::Base => export.base(version.is_some(), precision).await,
+        ExportPart::Base => export.base(is_named, precision).await,
     }
 }
 
 /// The response that carries a checkpoint, which is made as fast as the caller takes it.
 pub(super) fn download(checkpoint: CheckpointFiles) -> Response {
-    let (version, len_bytes) = (checkpoint.version.0.to_string(), checkpoint.archive_len_bytes().to_string());
+    let step = checkpoint.version.step.map(|step| [(STEP_HEADER, step.to_string())]);
+    let (version, len_bytes) = (checkpoint.version.version.0.to_string(), checkpoint.archive_len_bytes().to_string());
     let (sender, mut pieces) = mpsc::channel(PIECES_WAITING);
     tokio::task::spawn_blocking(move || {
         if let Err(error) = checkpoint.write_archive(BufWriter::with_capacity(PIECE_BYTES, Pieces(sender.clone()))) {
@@ -118,7 +129,7 @@ pub(super) fn download(checkpoint: CheckpointFiles) -> Response {
     });
     let headers = [(header::CONTENT_TYPE, MEDIA_TYPE.to_owned()), (header::CONTENT_LENGTH, len_bytes)];
     let body = Body::from_stream(futures::stream::poll_fn(move |context| pieces.poll_recv(context)));
-    (headers, [(VERSION_HEADER, version)], body).into_response()
+    (headers, [(VERSION_HEADER, version)], step, body).into_response()
 }
 
 /// The body of a response, for a thread that may block.
@@ -136,11 +147,37 @@ impl Write for Pieces {
     }
 }
 
-impl Version<'_> {
+impl Version {
+    pub(super) fn numbers(&self) -> CheckpointVersion {
+        CheckpointVersion { version: self.version(), step: self.step() }
+    }
+
+    /// A job that has restarted the model and taken no step leaves it with weights that nobody means to export.
+    async fn check_trained(&self) -> Result<(), AdminError> {
+        let served =
+            self.status.jobs.iter().find(|job| self.status.served.as_ref().is_some_and(|it| it.job == job.job));
+        if !self.found.ancestors.is_empty() || served.is_none_or(|job| job.steps > 0) {
+            return Ok(());
+        }
+        let jobs = self.core.jobs_of(&self.model, Recency::Any).await.map_err(AdminError::failed)?;
+        let trained = jobs.iter().rev().filter(|job| job.steps > job.first_step).take(NAMED_MAX);
+        let trained: Vec<_> =
+            trained.map(|job| format!("{} ({}, {})", job.job.short(), job.name, count(job.steps, "step"))).collect();
+        if trained.is_empty() {
+            return Ok(());
+        }
+        Err(AdminError::conflict(format!(
+            "{model} serves the weights from which its newest job started, as that has taken no step; export {model}@0, or an \
+             earlier job: {}",
+            trained.join(", "),
+            model = self.model
+        )))
+    }
+
     async fn merged(self, precision: Precision, thanks: &str) -> Result<CheckpointFiles, AdminError> {
         let (weights, mut files) = (self.open().await?, self.small_files().await?);
         let origin = StoredOrigin::take(&mut files);
-        if self.version.steps() > 0 || origin.is_some() {
+        if !self.found.ancestors.is_empty() || !self.found.named.is_in_chain || origin.is_some() {
             let card = self.card(&files, origin.as_ref(), None, "transformers", thanks);
             let base_card = files.insert(CARD.into(), card);
             files.extend(base_card.map(|card| (BASE_CARD.to_owned(), card)));
@@ -149,7 +186,7 @@ impl Version<'_> {
     }
 
     pub(super) async fn small_files(&self) -> Result<SmallFiles, AdminError> {
-        let mut files = model_files::fetch(self.core, self.model).await.map_err(AdminError::failed)?;
+        let mut files = model_files::fetch(&self.core, &self.model).await.map_err(AdminError::failed)?;
         StoredSource::take(&mut files);
         Ok(files)
     }
@@ -162,8 +199,8 @@ impl Version<'_> {
         library: &str,
         thanks: &str,
     ) -> Vec<u8> {
-        let (model, version, base_card) = (self.model, self.version, files.get(CARD).map(Vec::as_slice));
-        let card = Card { model, version, library, jobs: &self.status.jobs, origin, base_card, adapter_on_origin };
+        let (model, version, base_card) = (&self.model, self.numbers(), files.get(CARD).map(Vec::as_slice));
+        let card = Card { model, version, library, jobs: &self.found.ancestors, origin, base_card, adapter_on_origin };
         (card.text() + thanks).into_bytes()
     }
 
@@ -187,17 +224,17 @@ impl Version<'_> {
                 self.model
             ))
         })?;
-        let weights = self.core.blobs().open(base, &self.core.models().sources_of(self.model)).await;
+        let weights = self.core.blobs().open(base, &self.core.models().sources_of(&self.model)).await;
         // Adapters on a 4-bit base hold those of former jobs, so they apply to the base without those.
         Ok(ModelWeights { adapters: None, ..weights.map_err(AdminError::failed)?.into() })
     }
 
     /// The adapters, as PEFT loads them.
     async fn adapter(self, thanks: &str) -> Result<CheckpointFiles, AdminError> {
-        let (model, asked) = (self.model, self.version);
+        let (model, asked) = (&self.model, self.numbers());
         let none = || {
             let expected = "expected adapters (a job with `trainer.lora`)";
-            AdminError::failed(format!("model {model}: {expected} in version {asked}, got none"))
+            AdminError::failed(format!("model {model}: {expected} in {}, got none", self.describe()))
         };
         let sources = self.core.models().sources_of(model);
         let published = self.core.blobs().adapters_of(&self.weights, self.delta.as_ref(), &sources).await;
@@ -205,7 +242,7 @@ impl Version<'_> {
             (Some(adapters), _) => (asked, adapters),
             // Steps of former releases have their adapters in the optimizer's state.
             (None, Some((version, state))) if self.is_newest() => {
-                (*version, self.adapters_in(state).await?.ok_or_else(none)?)
+                (CheckpointVersion { version: *version, step: None }, self.adapters_in(state).await?.ok_or_else(none)?)
             }
             (None, _) => return Err(none()),
         };
@@ -250,7 +287,7 @@ impl Version<'_> {
         layout: Layout,
         precision: Precision,
     ) -> Result<CheckpointFiles, AdminError> {
-        let version = self.version;
+        let version = self.numbers();
         let prepare = move || -> anyhow::Result<CheckpointFiles> {
             if let Some(format) = add_tools(&mut files) {
                 files.extend(with_stop_tokens(&files, &format));
@@ -283,7 +320,7 @@ impl Version<'_> {
 
     /// An optimizer's state, if it has adapters. One of all weights is too large to be copied.
     async fn adapters_in(&self, state: &Manifest) -> Result<Option<Vec<u8>>, AdminError> {
-        let files = self.core.blobs().open(state, &self.core.models().sources_of(self.model)).await;
+        let files = self.core.blobs().open(state, &self.core.models().sources_of(&self.model)).await;
         let files = files.map_err(AdminError::failed)?;
         let copy = lora::has_adapters(files.first()).then(|| files.first().to_vec());
         files.check().map(|()| copy).map_err(AdminError::failed)

@@ -15,14 +15,15 @@ use starling_protocol::files::FileSink;
 /// One GGUF file with the model's card, its licence and Ollama's `Modelfile`.
 /// `is_named` says whether the request has named the version.
 pub(super) async fn files(
-    export: &Version<'_>,
+    export: &Version,
     part: ExportPart,
     is_named: bool,
     dtype: Option<ExportDtype>,
     thanks: &str,
 ) -> Result<CheckpointFiles, AdminError> {
     let refused = |error| AdminError::bad(format!("format: {error}"));
-    let (version, mut small) = (export.version, export.small_files().await?);
+    let described = export.describe();
+    let (version, mut small) = (export.numbers(), export.small_files().await?);
     let family = GgufFamily::of(small.get("config.json").map_or(&[], Vec::as_slice)).map_err(refused)?;
     let weights = if part == ExportPart::Base { export.open_base(is_named).await? } else { export.open().await? };
     let precision = match dtype {
@@ -44,7 +45,7 @@ pub(super) async fn files(
             }
             (ExportPart::Adapter, None) => {
                 let expected = "expected adapters (a job with `trainer.lora`)";
-                return Err(AdminError::failed(format!("{expected} in version {version}, got none")));
+                return Err(AdminError::failed(format!("{expected} in {described}, got none")));
             }
             (ExportPart::Model | ExportPart::Base, adapters) => {
                 let stop_ids = format.as_ref().map(|format| format.stop_ids().to_vec()).unwrap_or_default();

@@ -18,25 +18,25 @@ pub(crate) struct ProgressCache(Mutex<BTreeMap<ModelName, LeaderReply>>);
 #[derive(Debug)]
 struct LeaderReply {
     received: Instant,
-    /// The model's announced version and running job when the leader was asked.
-    announced: (PolicyVersion, Option<JobId>),
+    /// The model's announced version, running job and run when the leader was asked.
+    announced: (PolicyVersion, Option<JobId>, Option<JobId>),
     jobs: JobList,
 }
 
 impl ProgressCache {
-    /// The jobs of `model` without their evaluations. A model that was dropped has none.
+    /// The open and last few jobs of `model` without their evaluations. A model that was dropped has none.
     pub(crate) async fn of(&self, core: &NodeCore, model: &ModelName) -> JobList {
         if core.models().is_dropped(model) {
             return JobList::default();
         }
         if let Some(state) = core.groups().state(model) {
-            return without_evaluations(model, state.get().jobs.iter().map(JobStatus::from));
+            return without_evaluations(model, starling_core::recent_jobs(&state.get()));
         }
-        let unavailable = |(version, job), error| {
+        let unavailable = |(version, _, job), error| {
             let entry = UnavailableJobs { model: model.clone(), job, version, member: false, error };
             JobList { jobs: vec![JobEntry::Unavailable(entry)] }
         };
-        let Some(announced) = core.models().get(model).map(|it| (it.version, it.running_job)) else {
+        let Some(announced) = core.models().get(model).map(|it| (it.version, it.running_job, it.running_run)) else {
             return unavailable(Default::default(), format!("no server of {model} has reached this node yet"));
         };
         self.0.lock().retain(|_, reply| reply.received.elapsed() < REUSED_FOR);

@@ -2,11 +2,11 @@
 
 use crate::serving::origin::StoredOrigin;
 use serde_json::Value;
-use starling_protocol::assignment::EvalPhase;
+use starling_api::checkpoint::CheckpointVersion;
+use starling_protocol::ModelName;
 use starling_protocol::control::EvalScore;
 use starling_protocol::status::{JobStatus, PrintedFormula};
 use starling_protocol::words::count;
-use starling_protocol::{ModelName, PolicyVersion};
 use std::collections::BTreeSet;
 
 /// The name under which the base model's own card is exported.
@@ -15,11 +15,11 @@ pub(super) const BASE_CARD: &str = "BASE_MODEL.md";
 /// What an export has.
 pub(super) struct Card<'a> {
     pub(super) model: &'a ModelName,
-    pub(super) version: PolicyVersion,
+    pub(super) version: CheckpointVersion,
     /// The Hub's name of the library that loads the files.
     pub(super) library: &'a str,
-    /// All jobs of the model.
-    pub(super) jobs: &'a [JobStatus],
+    /// The jobs that led to the version, each with the last of its steps that did.
+    pub(super) jobs: &'a [(JobStatus, u64)],
     pub(super) origin: Option<&'a StoredOrigin>,
     /// The `README.md` with which the model was imported.
     pub(super) base_card: Option<&'a [u8]>,
@@ -30,7 +30,7 @@ pub(super) struct Card<'a> {
 impl Card<'_> {
     /// `README.md`, with the metadata that the Hugging Face Hub reads.
     pub(super) fn text(&self) -> String {
-        let (model, version, jobs) = (self.model, self.version, self.trained_by());
+        let (model, version, jobs) = (self.model, self.version.step.unwrap_or(self.version.version.steps()), self.jobs);
         let library = self.library;
         let mut lines =
             vec!["---".to_owned(), format!("library_name: {library}"), "pipeline_tag: text-generation".into()];
@@ -57,23 +57,12 @@ impl Card<'_> {
             lines.push(format!("\n## Job {}\n", plain(&job.name)));
             if let Some(resumed) = job.settings.as_ref().and_then(|settings| settings.resumes.as_ref()) {
                 let (model, steps) = (plain(resumed.model.as_str()), resumed.steps);
-                lines.push(format!("It resumed the training of {model} after step {steps}.\n"));
+                lines.push(format!("It continued the training of {model} after step {steps}.\n"));
             }
-            lines.extend(settings(job, steps));
+            lines.extend(settings(job, *steps));
             lines.extend(self.scores(job));
         }
         lines.join("\n") + "\n"
-    }
-
-    /// The jobs with steps up to the version, each with the number of those.
-    fn trained_by(&self) -> Vec<(&JobStatus, u64)> {
-        let mut left = self.version.steps();
-        let with_steps = self.jobs.iter().map(|job| {
-            let steps = job.steps.min(left);
-            left -= steps;
-            (job, steps)
-        });
-        with_steps.filter(|(_, steps)| *steps > 0).collect()
     }
 
     /// The lines of the base model's metadata that name its licence, which also holds for what is derived from it.
@@ -90,12 +79,13 @@ impl Card<'_> {
     fn scores(&self, job: &JobStatus) -> Vec<String> {
         let mut lines = Vec::new();
         for evaluation in &job.evaluations {
-            let step = match evaluation.phase {
-                EvalPhase::Start => 0,
-                EvalPhase::Step(step) => step,
-                EvalPhase::End => job.steps,
-            };
-            let this = if evaluation.version == self.version { " (this version)" } else { "" };
+            let step = evaluation.step;
+            let this =
+                if Some(step) == self.version.step && self.jobs.last().is_some_and(|(last, _)| last.job == job.job) {
+                    " (this version)"
+                } else {
+                    ""
+                };
             let row =
                 |(set, score): (&String, &EvalScore)| format!("| {step}{this} | {} | {} |", plain(set), figures(score));
             lines.extend(evaluation.scores.iter().map(row));

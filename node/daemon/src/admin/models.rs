@@ -14,6 +14,7 @@ use starling_api::types::models::{
     ModelView, Reopened, SetAsideVersion,
 };
 use starling_core::consensus::ReopenError;
+use starling_core::maintenance::SPACE_FREED_WITHIN;
 use starling_core::models::LeaderError;
 use starling_core::runtime::blocking;
 use starling_protocol::control::ControlEntry;
@@ -31,7 +32,7 @@ pub(super) fn list(node: &Node) -> ModelList {
             model: a.model.clone(),
             version: a.version,
             leader: a.leader.map(|(node, _)| node).filter(leads),
-            job: a.running_job,
+            job: a.running_run,
             served_by: core.models().servers_of(&a.model),
             moved_to: core.groups().state(&a.model).map(|state| state.borrow().servers.iter().copied().collect()),
         }
@@ -51,7 +52,8 @@ pub(crate) fn view(model: ModelName, mut status: ModelStatus, quotes: Quotes) ->
 /// This node's status of a model, and its leader's.
 pub(super) async fn details(node: &Node, model: ModelName, query: &ModelQuery) -> ModelDetails {
     let local = ModelView::new(model.clone(), node.core.model_status(&model));
-    let mut details = ModelDetails { local, at_leader: None, at_leader_error: None };
+    let dropped = node.core.models().is_dropped(&model);
+    let mut details = ModelDetails { local, at_leader: None, at_leader_error: None, dropped };
     if query.at_leader {
         match node.core.status_at_leader(&model).await {
             Ok(ModelStatus { activity, ledger, volunteers, set_aside, .. }) => {
@@ -66,22 +68,34 @@ pub(super) async fn details(node: &Node, model: ModelName, query: &ModelQuery) -
 
 pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) -> Result<ModelChanged, AdminError> {
     let core = &node.core;
-    let mut version = None;
+    let changed = |it: &Version| ModelChanged {
+        model: it.model.clone(),
+        version: Some(it.version()),
+        step: it.found.named.step.clone(),
+        space_freed_within_s: None,
+    };
+    let space_freed_within_s = matches!(change, ModelChange::Drop).then_some(SPACE_FREED_WITHIN.as_secs());
+    let mut reply = ModelChanged { model: model.clone(), version: None, step: None, space_freed_within_s };
     let entry = match change {
-        ModelChange::Copy { version: named, name } => {
-            let source = Version::named(core, &model, named.as_deref()).await?;
-            source.copy(core, &name).await?;
-            return Ok(ModelChanged { version: Some(source.version), model });
+        ModelChange::Copy { version, name } => {
+            let source = Version::named(core, &model, version.as_deref(), true).await?;
+            source.copy(&name).await?;
+            return Ok(changed(&source));
         }
-        ModelChange::Pin { version: named, name } => {
-            let pinned = Version::named(core, &model, named.as_deref()).await?;
-            version = Some(pinned.version);
+        ModelChange::Use { version } => {
+            let version = Version::named(core, &model, version.as_deref(), false).await?;
+            crate::submission::serve(&version.model, &version).await?;
+            return Ok(changed(&version));
+        }
+        ModelChange::Pin { version, name } => {
+            let pinned = Version::named(core, &model, version.as_deref(), false).await?;
+            reply = changed(&pinned);
             pinned.pin(name).await?
         }
         ModelChange::Unpin(name) => {
-            let (entry, unpinned) = Version::named(core, &model, None).await?.unpin(&name)?;
-            version = Some(unpinned);
-            entry
+            let pinned = Version::named(core, &model, Some(&name), false).await?;
+            reply = changed(&pinned);
+            pinned.unpin(name)?
         }
         ModelChange::Drop => ControlEntry::ModelDropped,
         ModelChange::Move(to) => {
@@ -90,12 +104,20 @@ pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) ->
             ControlEntry::ModelMoved { servers: found.collect::<Result<_, _>>()? }
         }
     };
-    proposal::commit(core, &model, entry).await.map_err(|e| match e {
+    let is_dropped = entry == ControlEntry::ModelDropped;
+    proposal::commit(core, &reply.model, entry).await.map_err(|e| match e {
         LeaderError::UnknownModel(_) => AdminError::missing(e),
         LeaderError::Refused(_) => AdminError::conflict(e),
         LeaderError::NoLeader { .. } => AdminError::failed(e),
     })?;
-    Ok(ModelChanged { model, version })
+    // Its evaluations keep nothing that is of use without the model.
+    let is_its_copy = |other: &ModelName| is_dropped && other.is_evaluation_copy() && other.original() == model;
+    for copy in super::jobs::family(core, &model).into_iter().filter(is_its_copy) {
+        if let Err(error) = proposal::commit(core, &copy, ControlEntry::ModelDropped).await {
+            tracing::warn!(%copy, %error, "the copy for evaluations is not dropped with its model");
+        }
+    }
+    Ok(reply)
 }
 
 /// The server whose id begins with `id`.
@@ -122,7 +144,7 @@ pub(super) async fn export(node: Node, model: ModelName, request: ExportRequest)
     let ExportRequest { out, checkpoint } = request;
     check_empty(&out).map_err(AdminError::failed)?;
     let save = async |query, out: PathBuf| {
-        let files = export::files(&node.core, &model, query).await?;
+        let files = Box::pin(export::files(&node.core, &model, query)).await?;
         let version = files.version;
         let saved = blocking(move || files.save(&out)).await.map_err(AdminError::failed)?;
         saved.map(|()| version).map_err(|e| AdminError::failed(format!("{e:#}")))
@@ -130,5 +152,5 @@ pub(super) async fn export(node: Node, model: ModelName, request: ExportRequest)
     let version = save(checkpoint.clone(), out.clone()).await?;
     let base = adapter_base::add(&out, &checkpoint, version, |query, out| save(query, out).map_err(anyhow::Error::msg));
     let base = base.await.map_err(|e| AdminError::failed(format!("{e:#}")))?;
-    Ok(Exported { model, version, out, base })
+    Ok(Exported { model, version: version.version, step: version.step, out, base })
 }

@@ -16,8 +16,13 @@ const MEANT_MAX: usize = 3;
 
 pub(crate) async fn list(node: Node, RolloutsQuery { job, limit }: RolloutsQuery) -> Result<RolloutList, AdminError> {
     let store = node.core.store().clone();
+    // The store has its rollouts even while no server tells of the job's resumes.
+    let submissions = super::jobs::find(&node.core, &job.to_string()).await.map_or(vec![job], |job| job.submissions);
     let read = move || -> Result<Vec<RolloutEntry>, AdminError> {
-        let ids = rollouts::list_all(&*store, job, None, limit as usize).map_err(AdminError::failed)?;
+        let mut ids = Vec::new();
+        for job in submissions {
+            ids.extend(rollouts::list_all(&*store, job, None, limit as usize - ids.len()).map_err(AdminError::failed)?);
+        }
         ids.into_iter().filter_map(|id| entry(&*store, id).transpose()).collect()
     };
     let rollouts = blocking(read).await.map_err(AdminError::failed)??;

@@ -1,153 +1,107 @@
-//! A committed version by its number or by the name of its pin, and what keeps one: pins and copies.
+//! A committed version by its name, and what keeps one: pins and copies.
 
+use super::jobs;
 use crate::error::AdminError;
+use crate::serving::source;
+use crate::submission::with_leader;
 use starling_compute::ModelWeights;
 use starling_core::NodeCore;
 use starling_core::blobs::BlobError;
 use starling_core::maintenance::MaintenanceConfig;
 use starling_core::node::CreateModelError;
-use starling_protocol::checkpoint::{CheckpointKind, PEAK};
 use starling_protocol::control::ControlEntry;
 use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
 use starling_protocol::pin::{self, PinnedVersion};
 use starling_protocol::resume::{ModelSeed, ResumePoint};
-use starling_protocol::set_aside::SetAside;
+use starling_protocol::run::{VersionError, Weights};
 use starling_protocol::status::ModelStatus;
-use starling_protocol::{ModelName, PolicyVersion};
-use starling_storage::steps;
+use starling_protocol::wire::history::FoundVersion;
+use starling_protocol::{JobId, ModelName, PolicyVersion};
 use std::sync::Arc;
 
 /// A committed version of a model, and the way to its weights.
-pub(crate) struct Version<'a> {
-    pub(super) core: &'a NodeCore,
-    pub(crate) model: &'a ModelName,
+pub(crate) struct Version {
+    pub(crate) core: Arc<NodeCore>,
+    pub(crate) model: ModelName,
     pub(crate) status: ModelStatus,
-    pub(crate) version: PolicyVersion,
+    pub(crate) found: FoundVersion,
     pub(crate) weights: Manifest,
     pub(super) delta: Option<DeltaManifest>,
+    /// Whether a job was named, and not its model.
+    pub(super) is_of_job: bool,
 }
 
-impl<'a> Version<'a> {
-    /// The version that `name` means: `42`, `g1.42` in a later generation, a pin, or a version that was set aside.
-    /// Without a name, the newest.
+impl Version {
+    /// The version `name` of a model or a job; a model's name wins a tie. See [`Version::of`].
     pub(super) async fn named(
-        core: &'a NodeCore,
-        model: &'a ModelName,
+        core: &Arc<NodeCore>,
+        of: &ModelName,
         name: Option<&str>,
+        resumes: bool,
     ) -> Result<Self, AdminError> {
-        let newest = Self::newest(core, model).await?;
-        let Some(name) = name else { return Ok(newest) };
-        newest.choose(name)
-    }
-
-    /// Goes from the newest version to the one that `name` means.
-    pub(crate) fn choose(mut self, name: &str) -> Result<Self, AdminError> {
-        if let Some((_, pin)) = self.status.pins.get(name) {
-            let pin = pin.clone();
-            return Ok(self.pinned(pin));
-        }
-        if let Some(pin) = self.set_aside(name).map(SetAside::as_pin) {
-            // A model card must not give it the steps and scores of the branch that went on.
-            self.status.jobs.clear();
-            return Ok(self.pinned(pin));
-        }
-        let kept = |wanted| self.status.checkpoints.iter().find(|(kind, _)| *kind == wanted).map(|(_, it)| it.clone());
-        // In a job's first ten steps, its first weights are the only candidate.
-        let peak = kept(CheckpointKind::Peak).or_else(|| kept(CheckpointKind::Recent));
-        if let Some(peak) = peak.filter(|_| name == PEAK) {
-            return Ok(self.pinned(peak));
-        }
-        let is_number = name.rsplit('.').next().is_some_and(|number| number.parse::<u64>().is_ok());
-        if is_number { self.at(name) } else { Err(self.no_pin(name)) }
-    }
-
-    /// The version and its weights come from one status, so a step that commits meanwhile cannot mislabel them.
-    async fn newest(core: &'a NodeCore, model: &'a ModelName) -> Result<Self, AdminError> {
-        let mut status = core.model_status(model);
-        if !status.member {
-            let unknown = || AdminError::missing(format!("model {model} is not known on this mesh"));
-            core.models().get(model).ok_or_else(unknown)?;
-            status = core.status_at_group(model).await.map_err(AdminError::failed)?;
-        }
-        Self::newest_in(core, model, status)
-    }
-
-    pub(crate) fn newest_in(core: &'a NodeCore, model: &'a ModelName, status: ModelStatus) -> Result<Self, AdminError> {
-        let (version, weights) = (status.version.zip(status.weights.clone()))
-            .ok_or_else(|| AdminError::failed(format!("model {model} has no weights yet")))?;
-        Ok(Self { core, model, version, weights, delta: status.weights_delta.clone(), status })
-    }
-
-    fn set_aside(&self, name: &str) -> Option<&SetAside> {
-        self.status.set_aside.iter().find(|version| version.name() == name)
-    }
-
-    fn pinned(self, pin: PinnedVersion) -> Self {
-        Self { version: pin.version, weights: pin.weights, delta: pin.adapters, ..self }
-    }
-
-    fn no_pin(&self, name: &str) -> AdminError {
-        let (model, newest) = (self.model, self.version);
-        let pins = self.status.pins.iter().map(|(name, _)| name.clone());
-        let pins: Vec<_> = pins.chain(self.status.set_aside.iter().map(SetAside::name)).collect();
-        let hint = match name {
-            pin::BEST => "; a job pins its best version if it has `evaluate`",
-            PEAK => "; a job with rewards keeps its peak, unless it has `keep_every = 0`",
-            _ => "",
+        let (model, job) = match core.models().get(of).is_some() || core.model_status(of).weights.is_some() {
+            true => (of.clone(), None),
+            false => jobs::run_named(core, of.as_str())
+                .await
+                .map_err(|error| AdminError::missing(format!("model {of} is not known on this mesh, and {error}")))?,
         };
-        AdminError::bad(format!(
-            "version: expected a version of {model} up to {newest}, or one of its pins {pins:?}, got {name:?}{hint}"
-        ))
+        Self::of(core, model, job, name, resumes).await
     }
 
-    /// Goes back to the version with this number.
-    fn at(self, name: &str) -> Result<Self, AdminError> {
-        let (model, newest) = (self.model, self.version);
-        let number = name.rsplit('.').next().and_then(|number| number.parse().ok()).map(PolicyVersion);
-        let back = number.and_then(|number| newest.steps().checked_sub(number.steps()));
-        let is_named =
-            |v: &PolicyVersion| [v.to_string(), v.0.to_string(), v.steps().to_string()].contains(&name.into());
-        let version = back.map(|back| self.status.lineage.back(newest, back)).filter(is_named).ok_or_else(|| {
-            AdminError::bad(format!("version: expected a version of {model} up to {newest}, got {name:?}"))
+    /// The version `name` of `job`, or else of the job that `model` serves. Without a name it is the job's newest, or what the
+    /// model serves. With `resumes`, it has what is kept of its training.
+    pub(crate) async fn of(
+        core: &Arc<NodeCore>,
+        model: ModelName,
+        job: Option<JobId>,
+        name: Option<&str>,
+        resumes: bool,
+    ) -> Result<Self, AdminError> {
+        let found =
+            with_leader(|| async { core.version(&model, job, name, resumes).await.map_err(|it| it.to_string()) });
+        let found = found.await?.map_err(|why| match why {
+            VersionError::NoRun(_) => AdminError::missing(why),
+            _ => AdminError::bad(why),
         })?;
-        if version == newest {
-            return Ok(self);
+        let mut status = core.model_status(&model);
+        if !status.member {
+            status = with_leader(|| async { core.status_at_group(&model).await.map_err(|it| it.to_string()) }).await?;
         }
-        let pin = self.kept().find(|pin| pin.version == version).cloned();
-        if let Some(pin) = pin {
-            return Ok(self.pinned(pin));
+        let Some(Weights { weights, mut adapters }) = found.named.weights.clone() else {
+            return Err(gone(&model, &found));
+        };
+        // The difference to the version before is a shorter way, and has the adapters in the layout of release 0.2.0.
+        if status.weights.as_ref() == Some(&weights) {
+            adapters.clone_from(&status.weights_delta);
         }
-        if version.steps() == 0 {
-            return Err(AdminError::missing(format!(
-                "version 0 of {model} is the model that you imported, and is no longer kept; the nearest kept version is {}",
-                self.nearest_kept(version)
-            )));
-        }
-        let step = steps::step(&**self.core.store(), model, version).map_err(AdminError::failed)?;
-        let step = step.ok_or_else(|| {
-            AdminError::missing(format!(
-                "this node does not store the step that made version {version} of {model}: ask a server that \
-                 took part in that step; the nearest kept version is {}",
-                self.nearest_kept(version)
-            ))
-        })?;
-        Ok(Self { version, weights: step.weights, delta: step.weights_delta, ..self })
+        Ok(Self { core: core.clone(), model, status, found, weights, delta: adapters, is_of_job: job.is_some() })
     }
 
-    fn kept(&self) -> impl Iterator<Item = &PinnedVersion> {
-        self.status.pins.iter().map(|(_, pin)| pin).chain(self.status.checkpoints.iter().map(|(_, kept)| kept))
+    pub(crate) fn version(&self) -> PolicyVersion {
+        self.found.named.version
     }
 
-    fn nearest_kept(&self, to: PolicyVersion) -> PolicyVersion {
-        let newest = self.status.version.unwrap_or_default();
-        let last = (0..=MaintenanceConfig::default().versions_kept).filter(|back| *back < newest.steps());
-        let last = last.map(|back| self.status.lineage.back(newest, back));
-        nearest(self.kept().map(|pin| pin.version).chain(last), to).unwrap_or(newest)
+    /// Its number in its job.
+    pub(crate) fn step(&self) -> Option<u64> {
+        self.found.named.step.as_ref().map(|at| at.step)
+    }
+
+    pub(crate) fn describe(&self) -> String {
+        describe(&self.model, &self.found)
+    }
+
+    /// Its weights, for a pin or a job to keep. Those that nothing keeps yet are looked for first.
+    pub(crate) async fn to_keep(&self) -> Result<Weights, AdminError> {
+        if let Some(kept) = self.found.named.weights.clone().filter(|_| self.found.is_kept) {
+            return Ok(kept);
+        }
+        let has_adapters = self.open().await?.adapters.is_some();
+        Ok(Weights { weights: self.weights.clone(), adapters: self.delta.clone().filter(|_| has_adapters) })
     }
 
     /// Its weights, fetched from wherever the mesh has them.
     pub(super) async fn open(&self) -> Result<ModelWeights, AdminError> {
-        let sources = self.core.models().sources_of(self.model);
+        let sources = self.core.models().sources_of(&self.model);
         let weights = self.core.blobs().open_version(&self.weights, self.delta.as_ref(), &sources).await;
         weights.map_err(|e| self.unavailable(&e))
     }
@@ -157,54 +111,55 @@ impl<'a> Version<'a> {
         if pin::is_automatic(&name) {
             return Err(AdminError::bad(format!("name: {name} is reserved for the best versions of jobs")));
         }
-        if !self.status.lineage.contains(self.version) {
+        if !self.found.named.is_in_chain {
             return Err(AdminError::bad(format!(
-                "version: expected one of the history of {}, got {}, which was set aside and is kept without a pin",
-                self.model, self.version
+                "version: expected one of the history of {}, got one of a branch that has ended, which is kept without a pin",
+                self.model
             )));
         }
-        self.status.pins.check(&name, self.version).map_err(AdminError::bad)?;
-        let open = self.open().await?;
-        let adapters = self.delta.clone().filter(|_| open.adapters.is_some());
-        let pin = PinnedVersion {
-            version: self.version,
-            weights: self.weights.clone(),
-            adapters,
-            pinned_by: Some(self.core.node()),
-        };
-        let placed = self.core.place_on_second(self.model, pin.weights.hash, pin.manifests().cloned().collect()).await;
+        self.status.pins.check(&name, self.version()).map_err(AdminError::bad)?;
+        self.open().await?;
+        let Weights { weights, adapters } = self.to_keep().await?;
+        let pin = PinnedVersion { version: self.version(), weights, adapters, pinned_by: Some(self.core.node()) };
+        let placed = self.core.place_on_second(&self.model, pin.weights.hash, pin.manifests().cloned().collect()).await;
         placed.map_err(AdminError::failed)?;
         Ok(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) })
     }
 
-    /// The entry that removes the pin or the set-aside version `name`.
-    pub(super) fn unpin(&self, name: &str) -> Result<(ControlEntry, PolicyVersion), AdminError> {
-        if let Some(set_aside) = self.set_aside(name) {
-            return Ok((ControlEntry::SetAsideDeleted { name: name.to_owned() }, set_aside.version));
+    /// The entry that removes the pin or the set-aside version `name`, by which this version was found.
+    pub(super) fn unpin(&self, name: String) -> Result<ControlEntry, AdminError> {
+        if self.status.set_aside.iter().any(|version| version.name() == name) {
+            return Ok(ControlEntry::SetAsideDeleted { name });
         }
-        let (name, pin) = self.status.pins.get(name).ok_or_else(|| self.no_pin(name))?;
-        Ok((ControlEntry::VersionPinned { name: name.clone(), pin: None }, pin.version))
+        match self.status.pins.get(&name) {
+            Some(_) => Ok(ControlEntry::VersionPinned { name, pin: None }),
+            None => Err(AdminError::bad(format!(
+                "name: expected a pin, got {name:?}, which its job keeps until `starling job delete`"
+            ))),
+        }
     }
 
     /// Creates the model `name` with these weights. Both models name the same files, and the copy can resume their training.
     /// Adapters are merged only if they cannot be resumed.
-    pub(crate) async fn copy(&self, core: &Arc<NodeCore>, name: &ModelName) -> Result<(), AdminError> {
+    /// It must have been found with `resumes`.
+    pub(crate) async fn copy(&self, name: &ModelName) -> Result<(), AdminError> {
+        let core = &self.core;
         core.check_new_model(name).await.map_err(AdminError::conflict)?;
-        let mut fork = None;
-        if self.status.lineage.contains(self.version) {
-            fork = core.resume_point(self.model, self.version).await.map_err(AdminError::failed)?;
-            fork.take_if(|point| !self.can_fork(point));
-        }
+        let mut fork = self.found.point.clone().filter(|point| self.can_fork(point)).map(Box::new);
         let mut merged = None;
         if let Some(point) = &mut fork {
             point.adapters = self.delta.clone().filter(|_| self.weights.content == Content::Adapted);
         } else if self.delta.is_some() {
-            let sources = core.models().sources_of(self.model);
+            let sources = core.models().sources_of(&self.model);
             let opened = core.blobs().open_merged(&self.weights, self.delta.as_ref(), &sources).await;
             merged = Some(opened.map_err(|e| self.unavailable(&e))?);
         }
         let weights = merged.as_ref().map_or(&self.weights, |files| &files.manifest).clone();
-        let files = self.status.files.clone();
+        let mut files = self.status.files.clone();
+        // A job that names the source would otherwise take the copy's first weights for it.
+        if fork.is_none() && self.status.source.as_ref() != Some(&weights) {
+            files.remove(source::FILE);
+        }
         let seed = ModelSeed { model: name.clone(), weights, files, copy_of: Some(self.model.clone()), fork };
         core.create_from(seed).await.map_err(|error| match error {
             CreateModelError::Blob(error) => self.unavailable(&error),
@@ -218,31 +173,34 @@ impl<'a> Version<'a> {
     }
 
     pub(crate) fn is_newest(&self) -> bool {
-        self.status.version == Some(self.version)
+        self.status.version == Some(self.version())
     }
 
     pub(super) fn unavailable(&self, error: &BlobError) -> AdminError {
         if self.is_newest() || !matches!(error, BlobError::Unavailable { .. }) {
             return AdminError::failed(error);
         }
-        let (version, model, newest) = (self.version, self.model, self.status.version.unwrap_or_default());
-        let kept = MaintenanceConfig::default().versions_kept;
-        AdminError::missing(format!(
-            "the weights of version {version} of {model} are gone: no node that responds stores them. Nodes keep the \
-             newest version, which is {newest}, the {kept} versions before it, and those that are pinned. The nearest kept \
-             version is {}",
-            self.nearest_kept(version)
-        ))
+        gone(&self.model, &self.found)
     }
 }
 
-/// The nearest other version that is kept with an optimizer state.
-pub(crate) fn nearest_with_state(status: &ModelStatus, to: PolicyVersion) -> Option<PolicyVersion> {
-    let periodic = status.checkpoints.iter().filter(|(kind, _)| *kind == CheckpointKind::Periodic);
-    let newest = status.version.filter(|_| status.optimizer_state.is_some());
-    nearest(periodic.map(|(_, kept)| kept.version).chain(newest), to)
+fn describe(model: &ModelName, found: &FoundVersion) -> String {
+    match &found.named.step {
+        Some(at) => format!("step {} of job {}", at.step, at.job.short()),
+        None => format!("version v{} of {model}", found.named.version),
+    }
 }
 
-fn nearest(versions: impl Iterator<Item = PolicyVersion>, to: PolicyVersion) -> Option<PolicyVersion> {
-    versions.filter(|version| *version != to).min_by_key(|version| version.steps().abs_diff(to.steps()))
+fn gone(model: &ModelName, found: &FoundVersion) -> AdminError {
+    let nearest = match &found.nearest_kept[..] {
+        [] => "it keeps no other".into(),
+        [step] => format!("its nearest kept step is {step}"),
+        [first, .., last] => format!("its nearest kept steps are {first} and {last}"),
+    };
+    AdminError::missing(format!(
+        "the weights of {} are gone, and {nearest}. A job keeps its first, best, last and pinned versions, and a model \
+         also keeps its {} newest",
+        describe(model, found),
+        MaintenanceConfig::default().versions_kept + 1
+    ))
 }

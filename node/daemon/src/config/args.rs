@@ -33,7 +33,8 @@ pub struct RunArgs {
     /// The client role's agents.
     #[command(flatten)]
     pub agents: AgentArgs,
-    /// Client role: run tasks of these models only. Default: every model with a running job.
+    /// Client role: run tasks of these models only, or with '*' of all. By default the agent stays with the first model
+    /// for which it works and that model's forks, and deployed agents serve all models.
     #[arg(long, value_delimiter = ',')]
     pub models: Vec<String>,
     /// Server role: a model to add to the mesh if it is not there yet, as a Hugging Face model directory or a .gguf
@@ -73,10 +74,15 @@ pub struct RunArgs {
     /// many rollouts.
     #[arg(long, default_value = "40MiB", value_name = "SIZE")]
     pub store_memory: String,
-    /// How long rollouts are kept after a step consumed them, e.g. 36h. Unconsumed rollouts, such as those of
-    /// evaluations, are deleted this long after their episode, once they are of no use.
-    #[arg(long, default_value = "1d", value_name = "TIME")]
-    pub rollouts_kept: String,
+    /// Disk space for episodes older than a day, and for the optimizer states and peaks of earlier runs, e.g. 50GiB. The
+    /// oldest are deleted first. The data directory remembers it. Default (auto): a tenth of the disk, or of
+    /// --store-quota.
+    #[arg(long, value_name = "SIZE|auto")]
+    pub history_quota: Option<String>,
+    /// Delete episodes this long after a step or an evaluation used them, e.g. 36h, even if --history-quota has room. The
+    /// data directory remembers it. Default (auto): no limit.
+    #[arg(long, value_name = "TIME|auto")]
+    pub rollouts_kept: Option<String>,
     /// The optimizer leader's heartbeat interval. Must be the same on all nodes.
     #[arg(long, default_value = "250ms", value_name = "TIME")]
     pub heartbeat: String,
@@ -96,6 +102,9 @@ pub struct RunArgs {
     /// it is killed.
     #[arg(long)]
     pub stop_on_stdin_eof: bool,
+    /// Stop when no Python script uses the data directory any more. The Python package starts its nodes with this.
+    #[arg(long, hide = true)]
+    pub stop_with_scripts: bool,
     /// The engine that computes.
     #[command(flatten)]
     pub engine: EngineArgs,

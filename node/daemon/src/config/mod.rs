@@ -9,5 +9,6 @@ pub mod hours;
 pub mod listening;
 pub mod llama_cpp;
 pub mod refusal;
+pub mod retention;
 pub(crate) mod roles;
 pub mod settings;

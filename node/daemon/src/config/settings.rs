@@ -3,6 +3,7 @@
 use super::args::RunArgs;
 use super::gpus::GpuSettings;
 use super::refusal::Refused;
+use super::retention::Retention;
 use crate::config::external::External;
 use crate::config::hours::Hours;
 use crate::config::listening;
@@ -10,6 +11,7 @@ use crate::guest::settings::GuestSettings;
 use crate::http::settings::HttpSettings;
 use crate::notify::NotifySettings;
 use crate::serving::judge::JudgeSettings;
+use crate::serving::model_choice::Models;
 use crate::serving::services::Services;
 use anyhow::{Context, anyhow, bail};
 use libp2p::Multiaddr;
@@ -70,8 +72,8 @@ pub struct RunSettings {
     pub agents_from: Vec<NodeId>,
     /// Whether agents without a sandbox get completions of untrusted servers.
     pub trusts_strangers: bool,
-    /// Models whose episodes are run; empty for all.
-    pub models: Vec<ModelName>,
+    /// Models whose episodes are run.
+    pub models: Models,
     /// Models to create on the mesh: name and folder or file.
     pub bring: Vec<(ModelName, PathBuf)>,
     /// Whether base models may come from the Hub.
@@ -106,12 +108,13 @@ pub struct RunSettings {
     /// Whether to find nodes on the local network.
     pub mdns: bool,
     pub stop_on_stdin_eof: bool,
+    /// Whether the node ends with the last script of its data directory.
+    pub stop_with_scripts: bool,
     /// Most bytes of the store.
     pub store_quota_bytes: Option<u64>,
     /// Memory of the store's write buffers and cache.
     pub store_memory_bytes: usize,
-    /// How long consumed rollouts are kept.
-    pub rollouts_kept: Duration,
+    pub retention: Retention,
     /// Interval of a leader's heartbeats.
     pub heartbeat: Duration,
     /// Silence of a leader after which an election starts.
@@ -201,7 +204,8 @@ impl RunSettings {
                 .collect::<Result<_, _>>()
                 .context("--agent-from")
                 .map_err(|e| Refused::Agents.mark(e))?,
-            models: args.models.iter().map(|m| m.parse()).collect::<Result<_, _>>().context("--models")?,
+            models: Models::parse(&args.models, args.agents.agent.as_deref() == Some(agents::DEPLOYED))
+                .context("--models")?,
             bring: args.model.iter().map(|m| model_source(m)).collect::<anyhow::Result<_>>()?,
             base_from_hub: args.base_from_hub,
             shares_steps: !args.no_shared_steps,
@@ -221,9 +225,10 @@ impl RunSettings {
             notify: NotifySettings::new(&args.notify)?,
             mdns: args.mdns,
             stop_on_stdin_eof: args.stop_on_stdin_eof,
+            stop_with_scripts: args.stop_with_scripts,
             store_quota_bytes,
             store_memory_bytes: usize::try_from(store_memory_bytes).context("--store-memory")?,
-            rollouts_kept: parse_time(&args.rollouts_kept).context("--rollouts-kept")?,
+            retention: Retention::choose(args.history_quota.as_deref(), args.rollouts_kept.as_deref(), data)?,
             heartbeat,
             election_timeout,
             generation_after: generation_after(&args.generation_after).context("--generation-after")?,

@@ -17,8 +17,10 @@ use starling_api::types::ErrorResponse;
 use starling_api::types::agents::AgentsChange;
 use starling_api::types::members::{MemberChange, MembersRequest};
 use starling_api::units::shortened;
+use starling_core::Recency;
 use starling_protocol::deployment::Change;
 use starling_protocol::job::JobSpec;
+use starling_protocol::wire::history::RunDetails;
 use starling_protocol::words::Quotes;
 use starling_protocol::{JobId, ModelName};
 use tower::ServiceExt;
@@ -42,12 +44,14 @@ impl Page {
             "own" => self.own_work().await,
             "reach" => Ok(self.reach().await),
             "rollouts" if path.starts_with("rollouts/") => self.rollout(rest).await,
-            "specs" => to_json(&self.spec(rest).await?),
+            "specs" => to_json(&self.settings(rest).await?),
             "tasks" if quotes == Quotes::Hidden => {
                 Err(AdminError::new(StatusCode::FORBIDDEN, "this link does not show the text of tasks"))
             }
             "tasks" => {
-                let spec = self.spec(rest.split('?').next().unwrap_or_default()).await?;
+                let (job, model) = job_and_model(rest.split('?').next().unwrap_or_default())?;
+                // A resume may bring other task sets, so a row is read in those of the episode's own submission.
+                let spec = self.node.core.job(&model, job).await.ok_or_else(|| unreported(&model, job))?;
                 to_json(&self.tasks(&spec, query(path)?).await?)
             }
             "status" => to_json(&admin::status::status(&self.node, quotes)),
@@ -86,13 +90,13 @@ impl Page {
         }
     }
 
-    /// The settings of a job, by `JOB/MODEL`.
-    async fn spec(&self, path: &str) -> Result<JobSpec, AdminError> {
-        let (job, model) = path.split_once('/').unwrap_or((path, ""));
-        let (job, model): (JobId, ModelName) =
-            (job.parse().map_err(AdminError::bad)?, model.parse().map_err(AdminError::bad)?);
-        let spec = self.node.core.job(&model, job).await;
-        spec.ok_or_else(|| AdminError::missing(format!("no member of {model}'s group reports job {job}")))
+    /// The current settings of a job, by `JOB/MODEL`.
+    async fn settings(&self, path: &str) -> Result<JobSpec, AdminError> {
+        let (job, model) = job_and_model(path)?;
+        let run = self.node.core.run(&model, job, Recency::Any).await.ok().flatten();
+        let RunDetails { status, spec, .. } = run.ok_or_else(|| unreported(&model, job))?;
+        // The stored values of these keys describe only the newest submission.
+        Ok(JobSpec { steps: status.of, resumes: None, start: None, origin: None, ..spec })
     }
 
     async fn ask(&self, method: Method, path: &str, body: Body) -> Result<Value, AdminError> {
@@ -107,6 +111,15 @@ impl Page {
         let message = serde_json::from_slice(&body).map(|response: ErrorResponse| response.error.message);
         Err(AdminError::new(status, message.unwrap_or_else(|_no_json| status.to_string())))
     }
+}
+
+fn job_and_model(path: &str) -> Result<(JobId, ModelName), AdminError> {
+    let (job, model) = path.split_once('/').unwrap_or((path, ""));
+    Ok((job.parse().map_err(AdminError::bad)?, model.parse().map_err(AdminError::bad)?))
+}
+
+pub(super) fn unreported(model: &ModelName, job: JobId) -> AdminError {
+    AdminError::missing(format!("no member of {model}'s group reports job {job}"))
 }
 
 fn query<T: DeserializeOwned>(path: &str) -> Result<T, AdminError> {

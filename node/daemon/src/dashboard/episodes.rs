@@ -1,10 +1,15 @@
 //! A job's episodes from all nodes' stores, a page at a time. The browser groups and filters them.
 
 use super::Page;
+use super::data::unreported;
 use crate::error::AdminError;
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
-use starling_protocol::assignment::Purpose;
+use starling_core::Recency;
+use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::collection::CALLERS_SET;
+use starling_protocol::job::JobSpec;
+use starling_protocol::status::JobStatus;
 use starling_protocol::wire::episodes::EpisodeSummary;
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId};
 
@@ -13,6 +18,7 @@ const UNTRAINED_MAX: u32 = 1024;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct EpisodesQuery {
+    /// Any submission of the job. Episodes that no step has used are listed only for this one.
     job: JobId,
     model: ModelName,
     /// The newest wanted step. Without it, the page has episodes that no step has used, which include the evaluations.
@@ -38,10 +44,21 @@ pub(super) struct EpisodeList {
 
 #[derive(Debug, Serialize)]
 struct Batch {
+    /// The submission whose tasks and settings the episodes had.
+    job: JobId,
+    group_size: Option<u32>,
     step: Option<u64>,
-    /// Replaces `step` in a list of this node's own episodes.
+    /// Replaces `step` in a list of this node's own episodes, since only invited nodes may read the steps.
     version: Option<PolicyVersion>,
     episodes: Vec<Episode>,
+}
+
+impl Batch {
+    fn new(job: JobId, submissions: &[Submission], summaries: Vec<EpisodeSummary>) -> Self {
+        let submission = submissions.iter().find(|submission| submission.job == job);
+        let episodes = summaries.into_iter().map(|summary| Episode::new(summary, submission)).collect();
+        Self { job, group_size: submission.map(|it| it.group_size), step: None, version: None, episodes }
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -50,17 +67,40 @@ struct Episode {
     summary: EpisodeSummary,
     /// Equal for the episodes of a batch that are compared. It is a text, as JavaScript would round a group's number.
     group_key: String,
+    /// The step whose version it evaluated.
+    evaluated: Option<u64>,
 }
 
-impl From<EpisodeSummary> for Episode {
-    fn from(summary: EpisodeSummary) -> Self {
+impl Episode {
+    fn new(summary: EpisodeSummary, submission: Option<&Submission>) -> Self {
         let EpisodeSummary { task, group, .. } = &summary;
-        let group_key = match summary.purpose {
-            Purpose::Eval { phase, .. } => format!("{phase:?} {} {}", task.set, task.index),
-            Purpose::Train if task.set == CALLERS_SET => task.id.clone(),
-            Purpose::Train => format!("{}-{}", group.term.0, group.seq),
+        let (group_key, evaluated) = match summary.purpose {
+            Purpose::Eval { phase, .. } => {
+                (format!("{phase:?} {} {}", task.set, task.index), submission.map(|it| it.step_of(phase)))
+            }
+            Purpose::Train if task.set == CALLERS_SET => (task.id.clone(), None),
+            Purpose::Train => (format!("{}-{}", group.term.0, group.seq), None),
         };
-        Self { summary, group_key }
+        Self { summary, group_key, evaluated }
+    }
+}
+
+/// The part of a job that was submitted at once. Episodes name it, and count their phases from its beginning.
+#[derive(Debug)]
+struct Submission {
+    job: JobId,
+    group_size: u32,
+    first_step: u64,
+    last_step: u64,
+}
+
+impl Submission {
+    fn step_of(&self, phase: EvalPhase) -> u64 {
+        match phase {
+            EvalPhase::Start => self.first_step,
+            EvalPhase::Step(steps) => self.first_step.saturating_add(steps),
+            EvalPhase::End => self.last_step,
+        }
     }
 }
 
@@ -71,15 +111,15 @@ impl Page {
         if !core.invited().has_for(&model, core.node()) {
             return self.own_list(&model, job).await;
         }
+        let run = core.run(&model, job, Recency::Any).await.map_err(AdminError::failed)?;
+        let run = run.ok_or_else(|| unreported(&model, job))?.status;
+        let submissions = self.submissions(&model, &run).await.ok_or_else(|| unreported(&model, job))?;
         let mut holders = core.invited().holders();
         holders.retain(|holder| core.invited().has_for(&model, *holder));
         let mut answering = holders.clone();
         let mut list = EpisodeList::default();
         let batches = if let Some(newest) = step {
-            let Some(batches) = core.batches(&model, job, newest, count.unwrap_or(1)).await else {
-                return self.own_list(&model, job).await;
-            };
-            batches
+            core.batches(&model, job, newest, count.unwrap_or(1)).await.ok_or_else(|| unreported(&model, job))?
         } else {
             let listed = core.rollouts().unconsumed_page(job, after, UNTRAINED_MAX, &mut answering).await;
             list.next = listed.get(UNTRAINED_MAX as usize - 1).copied();
@@ -92,18 +132,45 @@ impl Page {
         list.missing = ids.len() - found.len();
         list.unreachable = holders.into_iter().filter(|holder| !answering.contains(holder)).collect();
         for (back, batch) in (0..).zip(batches) {
-            let episodes = batch.iter().filter_map(|id| found.remove(id)).map(Episode::from).collect();
-            list.batches.push(Batch { step: step.map(|newest| newest.saturating_sub(back)), version: None, episodes });
+            let step = step.map(|newest| newest.saturating_sub(back));
+            let taker = step.and_then(|step| submissions.iter().rfind(|submission| submission.first_step < step));
+            let summaries = batch.iter().filter_map(|id| found.remove(id)).collect();
+            list.batches.push(Batch { step, ..Batch::new(taker.map_or(job, |it| it.job), &submissions, summaries) });
         }
         Ok(list)
     }
 
+    /// `None` if the job was resumed, and no member of its model's group tells this node how.
+    async fn submissions(&self, model: &ModelName, run: &JobStatus) -> Option<Vec<Submission>> {
+        if let [job] = run.jobs[..] {
+            let evaluated = run.origin.as_ref().filter(|_| run.of == 0).map(|origin| origin.step);
+            let first_step = evaluated.unwrap_or(run.first_step);
+            return Some(vec![Submission { job, group_size: run.group_size, first_step, last_step: run.steps }]);
+        }
+        let specs = join_all(run.jobs.iter().map(|job| self.node.core.job(model, *job))).await;
+        let specs: Vec<JobSpec> = specs.into_iter().collect::<Option<_>>()?;
+        let last_steps = specs.iter().skip(1).map(JobSpec::steps_before).chain([run.steps]);
+        let all = run.jobs.iter().zip(&specs).zip(last_steps).map(|((job, spec), last_step)| Submission {
+            job: *job,
+            group_size: spec.group_size,
+            first_step: spec.steps_before(),
+            last_step,
+        });
+        Some(all.collect())
+    }
+
     async fn own_list(&self, model: &ModelName, job: JobId) -> Result<EpisodeList, AdminError> {
-        let own = self.own_episodes(job).await?;
-        let ids = own.iter().map(|episode| episode.id).collect();
-        let versions = self.node.core.trained(model, ids).await.map_err(AdminError::failed)?;
-        let batch = |(summary, version)| Batch { step: None, version, episodes: vec![Episode::from(summary)] };
-        let batches = own.into_iter().zip(versions).map(batch).collect();
-        Ok(EpisodeList { batches, own: true, ..EpisodeList::default() })
+        let core = &self.node.core;
+        let jobs = core.status_at_group(model).await.map_err(AdminError::failed)?.jobs;
+        let run = jobs.into_iter().find(|run| run.jobs.contains(&job)).ok_or_else(|| unreported(model, job))?;
+        let submissions = self.submissions(model, &run).await.unwrap_or_default();
+        let own = self.own_episodes(run.jobs).await?;
+        let ids = own.iter().map(|(_, episode)| episode.id).collect();
+        let versions = core.trained(model, ids).await.map_err(AdminError::failed)?;
+        let batches = own
+            .into_iter()
+            .zip(versions)
+            .map(|((job, summary), version)| Batch { version, ..Batch::new(job, &submissions, vec![summary]) });
+        Ok(EpisodeList { batches: batches.collect(), own: true, ..EpisodeList::default() })
     }
 }

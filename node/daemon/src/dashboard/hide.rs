@@ -113,7 +113,7 @@ mod tests {
     const SHOWN: &str = "\
         Program advice agent at_leader_error cannot_train datasets doing ending engine error failure fork_cause \
         formula gpu_unused id keys lines meeting model name node_options notices notification_failures \
-        numeric_class obstacle problem reason redacted remedy sensor_warnings set task text trainer trouble \
+        numeric_class obstacle pins problem reason redacted remedy sensor_warnings set task text trainer trouble \
         version wait waits warnings what why";
 
     /// The fields of `schema` that hold a text and are not below a hidden one, and the hidden ones that it has.

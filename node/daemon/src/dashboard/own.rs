@@ -26,8 +26,8 @@ const MODELS_ASKED: usize = 8;
 const PAGE: usize = 1024;
 
 impl Page {
-    /// Some of the episodes that this node ran.
-    pub(super) async fn own_episodes(&self, job: JobId) -> Result<Vec<EpisodeSummary>, AdminError> {
+    /// Some of the episodes that this node ran for `jobs`, each with its job.
+    pub(super) async fn own_episodes(&self, jobs: Vec<JobId>) -> Result<Vec<(JobId, EpisodeSummary)>, AdminError> {
         let store = self.node.core.store().clone();
         let search = move || -> Result<Vec<Acknowledged>, StoreError> {
             let (mut found, mut last) = (Vec::new(), None);
@@ -35,7 +35,7 @@ impl Page {
                 let page = acknowledged::acknowledged(&*store, last, PAGE)?;
                 let Some(end) = page.last() else { break };
                 last = Some(end.id);
-                found.extend(page.into_iter().filter(|own| own.job == job));
+                found.extend(page.into_iter().filter(|own| jobs.contains(&own.job)));
                 if found.len() >= LIST_MAX {
                     break;
                 }
@@ -44,7 +44,8 @@ impl Page {
             Ok(found)
         };
         let found = blocking(search).await.map_err(AdminError::failed)?.map_err(AdminError::failed)?;
-        Ok(self.fetch(found).await.into_iter().map(|(id, rollout)| EpisodeSummary::new(id, rollout)).collect())
+        let found = self.fetch(found).await.into_iter();
+        Ok(found.map(|(id, rollout)| (rollout.job, EpisodeSummary::new(id, rollout))).collect())
     }
 
     /// An episode that this node holds or ran itself, or that a holder lets it read.

@@ -59,7 +59,9 @@ impl Page {
         };
         read.await.map_err(|error: TaskReadError| {
             tracing::debug!(%error, "the dashboard cannot read a task set");
-            AdminError::missing("no node provides the job's tasks, which are deleted once its model trains a later job")
+            AdminError::missing(
+                "no node provides these tasks, which are deleted with their job or replaced by a resume",
+            )
         })
     }
 }

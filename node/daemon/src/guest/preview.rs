@@ -94,9 +94,9 @@ impl ModelSizes {
         let adapters = delta.filter(|_| weights.content == Content::Adapted);
         let base = adapters.map_or(weights, |adapters| &adapters.base);
         let parts = status.files.values().chain([base]).chain(adapters.map(|adapters| &adapters.patch));
-        let job = status.jobs.iter().find(|job| job.end.is_none()).filter(|job| job.steps > 0);
+        let job = status.jobs.iter().find(|job| job.end.is_none()).filter(|job| job.steps > job.resumed_step);
         let step_bytes = delta.map_or(weights.len_bytes, |delta| delta.patch.len_bytes);
-        let step_ms = job.map(|job| (now.0.saturating_sub(job.at.0) / job.steps).max(1));
+        let step_ms = job.map(|job| (now.0.saturating_sub(job.resumed_at.0) / (job.steps - job.resumed_step)).max(1));
         Some(Self {
             download_bytes: parts.fold(0, |sum, part| sum.saturating_add(part.len_bytes)),
             step_bytes: job.map(|_| step_bytes),
@@ -131,7 +131,7 @@ impl TicketPreview {
                     sizes = ModelSizes::read(mesh, peer, &announced.model, now).await;
                 }
             }
-            let is_wanted = served.is_empty() || served.contains(&announced.model);
+            let is_wanted = served.is_empty() || announced.model.is_among(served);
             ModelPreview { model: announced.model, is_wanted, is_open, sizes, does_not_fit: None }
         };
         let is_shown = |it: &ModelAnnouncement| !it.dropped && (ticket.invite.is_some() || it.strangers().may_serve());

@@ -80,6 +80,7 @@ const RULES: &[Rule] = &[
             "POST /starling/v1/jobs/preview",
             "POST /starling/v1/tasks/chunks",
             "POST /starling/v1/jobs/{job}/stop",
+            "POST /starling/v1/jobs/{job}/delete",
             "POST /starling/v1/jobs/{job}/resume",
             "GET /starling/v1/steps/{*model}",
             "POST /starling/v1/models/{*model}",

@@ -20,8 +20,10 @@ use crate::serving::bundles::Bundles;
 use crate::serving::host::GatewayHost;
 use crate::serving::hub_mirror::HubMirror;
 use crate::serving::judge;
+use crate::serving::model_choice::ModelChoice;
 use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::model_loading::{Arrivals, Stage};
+use crate::serving::scripts;
 use crate::serving::source::StoredSource;
 use crate::{admin, dashboard, http, progress, reach, waits};
 use anyhow::{Context, anyhow};
@@ -38,7 +40,6 @@ use starling_compute::Compute;
 use starling_core::access::authorization::Invitation;
 use starling_core::client::{Client, ClientConfig};
 use starling_core::consensus::{GroupConfig, UPGRADE_ROWS, upgrade};
-use starling_core::maintenance::MaintenanceConfig;
 use starling_core::membership::MembershipConfig;
 use starling_core::{CoreConfig, Dispatch, NodeCore, watch};
 use starling_gateway::{Gateway, GatewayConfig, agentjet};
@@ -78,10 +79,15 @@ pub async fn run(
     doctor: admin::Doctor,
 ) -> anyhow::Result<()> {
     let (mut signals, stops_with_stdin) = (Signals::new()?, settings.stop_on_stdin_eof);
+    let stops_with_scripts = settings.stop_with_scripts;
+    if stops_with_scripts {
+        scripts::mark_node(data.path()).await?;
+    }
     let mut asked_to_stop = Box::pin(async {
         tokio::select! {
             () = signals.next() => {}
             () = stdin_closed(), if stops_with_stdin => {}
+            () = scripts::all_ended(data.path().to_owned()), if stops_with_scripts => {}
         }
     });
     let _in_use = data.mark_in_use();
@@ -173,6 +179,7 @@ async fn start(
     let first_ticket = joining.first_ticket().filter(|_| settings.roles.contains(&Role::Server));
     let mesh_file = joining.finish(data, &mesh).await?;
     crate::config::roles::remember(&settings.roles, data)?;
+    settings.retention.remember(data)?;
     if let Some(ticket) = first_ticket {
         super::joining::log_preview(&mesh, &ticket, &settings, &*compute).await;
     }
@@ -180,7 +187,8 @@ async fn start(
     let signer: Arc<Identity> = Arc::new(identity);
     let verifier = Arc::new(Ed25519Verifier);
 
-    let config = core_config(&settings, &mesh, super::joining::invitation(&mesh_file), (device, compute), &traffic);
+    let invitation = super::joining::invitation(&mesh_file);
+    let config = core_config(&settings, data, &mesh, invitation, (device, compute), &traffic);
     let transport = Arc::new(CountedTransport::new(mesh.clone(), metrics.traffic.clone()));
     let core = NodeCore::start(config, transport, store, signer, verifier, shutdown.clone())
         .await
@@ -249,6 +257,7 @@ async fn start(
         secrets: Arc::new(settings.secrets.clone()),
         engine: Arc::new(summary),
         job_progress: Arc::default(),
+        submissions: Arc::default(),
         tokenizing: Arc::default(),
         core: core.clone(),
         mesh: mesh.clone(),
@@ -256,6 +265,7 @@ async fn start(
         backend: backend.clone(),
         runner: runner.clone(),
         bundles: bundles.clone(),
+        model_choice: Arc::new(ModelChoice::new(settings.models.clone())),
         pauses,
         credit: Arc::new(Credit::load(data)),
         network: mesh_file.network,
@@ -299,7 +309,7 @@ async fn start(
     tokio::spawn(allocator::trim_now_and_then(shutdown.clone()));
     let machine = tokio::spawn(machine.run(node.clone(), shutdown.clone()));
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(node.credit.clone().follow(core.clone())));
-    let scripts = crate::serving::scripts::watch(node.gateway.clone(), data.path().to_owned());
+    let scripts = scripts::watch(node.gateway.clone(), data.path().to_owned());
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(scripts));
     tokio::spawn(keep_episodes(node.clone(), shutdown.clone()));
     tokio::spawn(drop_the_gone(core.membership().events(), node.clone(), shutdown.clone()));
@@ -315,7 +325,7 @@ async fn start(
         let host = Arc::new(GatewayHost {
             gateway: gateway.clone(),
             backend: backend.clone(),
-            models: settings.models.clone(),
+            models: node.model_choice.clone(),
             agent: settings.agent_name.clone(),
             bundles,
             is_sandboxed: settings.agent.as_ref().is_some_and(|agent| agent.sandbox.is_some()),
@@ -399,6 +409,7 @@ fn bootstrap_list(nodes: &[(NodeId, Vec<String>)]) -> anyhow::Result<Vec<(NodeId
 
 fn core_config(
     settings: &RunSettings,
+    data: &DataDir,
     mesh: &Mesh,
     invitation: Invitation,
     (opened, compute): (Opened, Arc<dyn Compute>),
@@ -418,7 +429,7 @@ fn core_config(
         },
         invitation,
         membership: MembershipConfig::default(),
-        maintenance: MaintenanceConfig { rollouts_kept: settings.rollouts_kept, ..MaintenanceConfig::default() },
+        maintenance: settings.retention.maintenance(data.path(), settings.store_quota_bytes),
         groups: GroupConfig {
             witness: !settings.roles.contains(&Role::Server),
             generation_after: settings.generation_after,

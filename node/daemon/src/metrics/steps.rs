@@ -48,6 +48,9 @@ impl Default for Totals {
 
 impl Totals {
     fn add(&mut self, step: StepCommitted) {
+        if step.is_restart() {
+            return self.show(step);
+        }
         let m = &step.metrics;
         self.steps += 1;
         self.trained_tokens += m.trained_tokens;
@@ -61,8 +64,8 @@ impl Totals {
     }
 
     fn show(&mut self, step: StepCommitted) {
-        if step.metrics.trained_tokens > 0 {
-            self.trained = Some(step.metrics.clone());
+        if step.metrics.trained_tokens > 0 || step.is_restart() {
+            self.trained = (!step.is_restart()).then(|| step.metrics.clone());
         }
         self.newest = Some(step);
     }

@@ -70,7 +70,7 @@ impl JobWatch {
             // Without the records the steps are timed here, and an alarm that lasts is in the next step too.
             let from = PolicyVersion(known.version.0 - u64::from(new - 1));
             steps = core.steps(&known.model, from).await.unwrap_or_default();
-            steps.retain(|step| step.job == self.id && step.version <= known.version);
+            steps.retain(|step| Some(step.job) == known.running_run && step.version <= known.version);
         }
         // The leader's clock may differ from this node's, so it only dates steps that this node may have missed.
         if is_catching_up && !steps.is_empty() {

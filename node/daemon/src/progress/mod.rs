@@ -147,7 +147,7 @@ impl ModelWatch {
         self.leader_doing = leaders.as_ref().map(|status| status.activity.redacted.clone());
         let status = leaders.unwrap_or_else(|| core.model_status(model));
         if let Some(job) = &mut self.job {
-            if let Some(found) = status.jobs.iter().find(|found| found.job == job.id) {
+            if let Some(found) = status.jobs.iter().find(|found| found.current == job.id) {
                 (job.name, job.has_steps) = (Some(found.name.clone()), found.of > 0);
             }
             if let Some(ledger) = &status.ledger {

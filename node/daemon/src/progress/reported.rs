@@ -25,7 +25,7 @@ impl Reported {
     pub(super) fn news(&mut self, model: &ModelName, status: &ModelStatus, started: Timestamp) -> Vec<Event> {
         let mut events = Vec::new();
         for job in status.jobs.iter().filter(|job| job.end.is_some()) {
-            if (self.running.remove(&job.job) || job.at >= started) && self.ended.insert(job.job) {
+            if (self.running.remove(&job.current) || job.resumed_at >= started) && self.ended.insert(job.current) {
                 events.push(Event::new(EventKind::JobEnded, model, Some(&job.name), &describe_end(job)));
             }
         }

@@ -35,6 +35,14 @@ pub struct NodeBackend {
 starling_send_sync::checked_send_sync!(NodeBackend: client, formats, services, arrivals, episodes);
 
 impl NodeBackend {
+    /// The id that the episodes of `job` carry now, which changes with each resume.
+    fn running_submission(&self, job: JobId, model: Option<&ModelName>) -> Result<JobId, ClaimError> {
+        let mut running =
+            self.core().models().list().into_iter().filter(|it| model.is_none_or(|model| *model == it.model));
+        let found = running.find(|it| [it.running_job, it.running_run].contains(&Some(job)));
+        found.and_then(|it| it.running_job).ok_or(ClaimError::NoJob(job))
+    }
+
     /// A backend over `client`, with `services` outside the mesh. Requests for a model of `arrivals` wait for it a
     /// while.
     #[must_use]
@@ -172,25 +180,17 @@ impl Backend for NodeBackend {
         {
             return Err(self.arrivals.why_not_yet(m).map_or_else(|| ClaimError::NoModel(m.clone()), ClaimError::Wait));
         }
-        let runs = |job| {
-            let running = self.core().models().list();
-            running.iter().any(|a| a.running_job == Some(job) && models.first().is_none_or(|m| *m == a.model))
-        };
-        if let Some(job) = filter.job.filter(|job| !runs(*job)) {
-            return Err(ClaimError::NoJob(job));
-        }
+        let job = filter.job.map(|job| self.running_submission(job, models.first())).transpose()?;
         let claimed = match models.first().filter(|_| filter.brings_task) {
             Some(model) => self.client.claim_for_task(model).await,
             None if filter.brings_task => return Err(ClaimError::NeedsModel),
-            None => self.client.claim_one(&models, filter.job).await,
+            None => self.client.claim_one(&models, job).await,
         };
-        Ok(self.with_line(claimed, filter.job).await?.swap_remove(0))
+        Ok(self.with_line(claimed, job).await?.swap_remove(0))
     }
 
     async fn claim_group(&self, job: JobId) -> Result<Vec<Assignment>, ClaimError> {
-        if !self.core().models().list().iter().any(|a| a.running_job == Some(job)) {
-            return Err(ClaimError::NoJob(job));
-        }
+        let job = self.running_submission(job, None)?;
         self.with_line(self.client.claim_group(job).await, Some(job)).await
     }
 

@@ -2,23 +2,24 @@
 
 use crate::serving::backend::NodeBackend;
 use crate::serving::bundles::Bundles;
+use crate::serving::model_choice::ModelChoice;
 use async_trait::async_trait;
 use starling_agents::{AbortCause, ClaimOutcome, EndRefused, EpisodeHost, EpisodeReport, EpisodeStart};
 use starling_gateway::{EndError, Gateway, SealError};
+use starling_protocol::EpisodeId;
 use starling_protocol::cause::{AbortKind, Cause};
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::secrets::Secrets;
-use starling_protocol::{EpisodeId, ModelName};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 pub struct GatewayHost {
     /// The gateway that begins and ends the episodes.
     pub gateway: Gateway,
     /// The source of the episodes.
     pub backend: Arc<NodeBackend>,
-    /// Models whose episodes are run; all when empty.
-    pub models: Vec<ModelName>,
+    /// The models whose episodes are run.
+    pub models: Arc<ModelChoice>,
     /// The agent's name in rollouts.
     pub agent: String,
     /// Unpacked deployed agents, if the node runs those.
@@ -38,14 +39,23 @@ impl EpisodeHost for GatewayHost {
     async fn claim(&self, want: usize, running: &[EpisodeId]) -> ClaimOutcome {
         let client = self.backend.client();
         let trouble = self.bundles.as_deref().and_then(Bundles::trouble);
+        let known = client.core().models().list();
+        let (models, trouble) = match self.models.choose(&known, Instant::now()) {
+            Ok(models) if models.is_empty() => {
+                (models, trouble.or_else(|| Some(client.why_no_model(self.models.named()))))
+            }
+            Ok(models) => (models, trouble),
+            Err(why) => (Vec::new(), Some(why.describe())),
+        };
         let want = if trouble.is_some() { 0 } else { want };
         let claimed = match self.bundles {
-            Some(_) => client.claim_deployed(&self.models, want, running).await,
-            None => client.claim(&self.models, want, running).await,
+            Some(_) => client.claim_deployed(&models, want, running).await,
+            None => client.claim(&models, want, running).await,
         };
         let mut wait = trouble.or(claimed.wait);
         let mut episodes = Vec::with_capacity(claimed.assignments.len());
         for a in claimed.assignments {
+            self.models.note_work(&a.model, &known);
             let bundle = self.bundles.as_ref().zip(a.bundle.and_then(|id| claimed.bundles.get(&id)));
             let program = match bundle {
                 Some((bundles, bundle)) => match bundles.program(&a.model, bundle).await {
@@ -84,6 +94,10 @@ impl EpisodeHost for GatewayHost {
 
     fn awaits_model(&self, episode: EpisodeId) -> bool {
         self.gateway.awaits_model(episode)
+    }
+
+    fn has_completions(&self, episode: EpisodeId) -> bool {
+        self.gateway.has_completions(episode)
     }
 
     fn time_limit(&self, episode: EpisodeId) -> Option<Duration> {

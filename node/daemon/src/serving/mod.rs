@@ -7,6 +7,7 @@ pub mod embedded;
 pub mod host;
 pub(crate) mod hub_mirror;
 pub mod judge;
+pub mod model_choice;
 pub mod model_files;
 pub(crate) mod model_import;
 pub mod model_loading;

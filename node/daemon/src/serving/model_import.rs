@@ -15,6 +15,7 @@ use starling_compute::WeightFiles;
 use starling_core::NodeCore;
 use starling_core::runtime::blocking;
 use starling_protocol::ModelName;
+use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Role;
 use starling_storage::files::FilesWriter;
 use std::collections::BTreeMap;
@@ -156,8 +157,14 @@ impl NewModel {
         }
     }
 
-    /// Makes the weights durable, and creates `model` on the mesh.
-    pub(crate) async fn create(mut self, core: &Arc<NodeCore>, model: &ModelName) -> Result<(), String> {
+    /// Makes the weights durable, and creates `model` on the mesh. Returns the weights.
+    pub(crate) async fn create(self, core: &Arc<NodeCore>, model: &ModelName) -> Result<Manifest, String> {
+        let (weights, files) = self.store(core).await?;
+        core.create_model(model, weights.clone(), files).await.map(|()| weights).map_err(|e| e.to_string())
+    }
+
+    /// Makes the weights durable, and returns them with the model's other files.
+    pub(crate) async fn store(mut self, core: &NodeCore) -> Result<(Manifest, BTreeMap<String, Vec<u8>>), String> {
         let weights = match &self.stored {
             Some(stored) => stored.manifest.clone(),
             None => core.blobs().finish(self.weights).await.map_err(|e| e.to_string())?,
@@ -166,7 +173,7 @@ impl NewModel {
         if let Some(hub) = self.origin {
             StoredOrigin { hub, weights: is_unchanged.then_some(weights.hash) }.add_to(&mut self.small_files);
         }
-        core.create_model(model, weights, self.small_files).await.map_err(|e| e.to_string())
+        Ok((weights, self.small_files))
     }
 }
 

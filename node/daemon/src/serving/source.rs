@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 
-const FILE: &str = "starling_source.json";
+pub(crate) const FILE: &str = "starling_source.json";
 
 /// The weights, and the adapter if one was merged into them.
 #[derive(Debug, Serialize, Deserialize)]
@@ -33,6 +33,11 @@ pub(crate) enum Likeness {
 }
 
 impl StoredSource {
+    /// Whether the weights were downloaded from the Hub.
+    pub(crate) fn is_of_hub(&self) -> bool {
+        matches!(self.0.first(), Some(Part::Hub { .. }))
+    }
+
     /// Hashes the local ones of `parts`. `None` without parts, or if one cannot be read.
     pub(crate) async fn of(parts: Vec<SourcePart>, origin: Option<HubOrigin>) -> Option<Self> {
         let part = move |part: SourcePart| match part {

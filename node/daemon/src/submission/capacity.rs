@@ -7,11 +7,13 @@ use crate::serving::model_files;
 use serde_json::{Map, Value, json};
 use starling_api::types::fit::{Fit, Fix, MemoryShortage};
 use starling_api::types::jobs::{Job, Submission};
+use starling_api::units::show_bytes;
 use starling_compute::ComputeError;
 use starling_compute::memory::{Remedy, usual_lora};
-use starling_core::NodeCore;
+use starling_core::{NodeCore, Recency};
 use starling_protocol::ModelName;
-use starling_protocol::job::TrainerSpec;
+use starling_protocol::checkpoint::PERIODIC_MAX;
+use starling_protocol::job::{JobSpec, TrainerSpec};
 use starling_protocol::record::{Fitness, NodeRecord, Role};
 use starling_protocol::wire::{Ask, LeaderReply};
 use std::time::Duration;
@@ -50,7 +52,7 @@ pub(crate) async fn shortage_of_job(core: &NodeCore, job: &Job) -> Option<Memory
         return Some(MemoryShortage { problem: text.clone(), text, fixes: Vec::new() });
     }
     let state = core.groups().state(model)?.get();
-    own_shortage(core, model, &state.jobs.iter().find(|it| it.job == job.job)?.spec.trainer_spec()).await?.err()
+    own_shortage(core, model, &state.run(job.job)?.current_job().spec.trainer_spec()).await?.err()
 }
 
 /// The warning if no server can. The job waits for a larger one all the same.
@@ -155,4 +157,29 @@ fn fix(remedies: &[Remedy]) -> Fix {
 fn shortage_of(record: &NodeRecord, model: &ModelName) -> Option<String> {
     let hosted = record.models.iter().find(|hosted| hosted.model == *model && hosted.fitness == Fitness::TooSmall)?;
     Some(format!("on {}, {}", record.node.short(), hosted.cannot_train.as_ref()?))
+}
+
+/// A warning if this server's disk has no room for the whole versions that the job is going to keep.
+pub(super) async fn results_warning(core: &NodeCore, spec: &JobSpec) -> Option<String> {
+    let keeps_whole_versions = spec.steps > 0 && spec.trainer.lora.is_none();
+    let version_bytes = core.model_status(&spec.model).weights.filter(|_| keeps_whole_versions)?.len_bytes;
+    let periodic = spec.keep_every.and_then(|every| spec.steps.checked_div(every)).unwrap_or(0);
+    let versions = 1 + u64::from(spec.evaluate.is_some()) + periodic.min(PERIODIC_MAX as u64);
+    let needed_bytes = version_bytes.saturating_mul(versions);
+    core.blobs().check_room(needed_bytes).await.err()?;
+    let mut jobs = Vec::new();
+    for model in core.groups().models() {
+        jobs.extend(core.jobs_of(&model, Recency::Any).await.unwrap_or_default());
+    }
+    jobs.sort_by_key(|job| std::cmp::Reverse(job.size_bytes));
+    let largest = jobs.iter().filter(|job| job.size_bytes > 0).take(3);
+    let largest: Vec<_> = largest.map(|job| format!("{} ({})", job.job.short(), show_bytes(job.size_bytes))).collect();
+    let remedy = match largest.is_empty() {
+        true => String::new(),
+        false => format!("; the largest jobs, which `starling job delete` removes, are {}", largest.join(", ")),
+    };
+    Some(format!(
+        "the job is going to keep {}, for which this server's disk has no room{remedy}",
+        show_bytes(needed_bytes)
+    ))
 }

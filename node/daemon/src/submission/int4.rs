@@ -8,6 +8,7 @@ use starling_checkpoint::{ModelShape, lora};
 use starling_core::NodeCore;
 use starling_protocol::job::JobSpec;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
+use starling_protocol::run::{Start, Weights};
 
 pub(super) fn is_declared(config: &[u8]) -> bool {
     ModelShape::from_json(config).is_ok_and(|shape| shape.is_int4)
@@ -28,8 +29,18 @@ pub(super) async fn check_import(s: &Submission) -> Result<(), AdminError> {
     check_after(&s.spec, first.and_then(|spec| spec.trainer.lora.clone()).as_slice())
 }
 
-/// Checks a job on the mesh's 4-bit model against its adapters, and those of the jobs that will run first.
-pub(super) async fn check_job(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminError> {
+/// Checks a job on the mesh's 4-bit model against the adapters of its `start`, or else the model's and those of the jobs
+/// that will run first.
+pub(super) async fn check_job(core: &NodeCore, spec: &JobSpec, start: Option<&Start>) -> Result<(), AdminError> {
+    if spec.resumes.is_some() {
+        return Ok(());
+    }
+    if let Some(Weights { weights, adapters }) = start.and_then(super::start::weights_of) {
+        let sources = core.models().sources_of(&spec.model);
+        let former =
+            core.blobs().adapters_of(&weights, adapters.as_ref(), &sources).await.map_err(AdminError::failed)?;
+        return check_after(spec, former.and_then(|it| lora::effective_spec(&it).ok()).as_slice());
+    }
     let current = || async {
         let status = model_files::status(core, &spec.model).await?;
         let (weights, sources) =

@@ -9,23 +9,27 @@ mod paths;
 mod requests;
 mod resume;
 mod rows;
+mod start;
 pub(crate) mod task_sets;
 mod teacher;
 mod tokenizer;
 
-pub(crate) use resume::resume;
 pub(crate) use rows::preview;
+pub(crate) use start::serve;
 
 use crate::error::AdminError;
 use crate::node::Node;
 use crate::proposal;
 use crate::serving::model_files;
 use architecture::Architecture;
+use futures::future::OptionFuture;
 use job_models::JobModel;
-use resume::Remarks;
-use starling_api::types::jobs::{JobChecked, JobStopped, Submission, SubmitReport, WarmStartReport};
+use resume::Resume;
+use starling_api::types::jobs::{
+    JobChecked, JobStopped, ModelSource, ResumeRequest, Submission, SubmitReport, WarmStartReport,
+};
 use starling_core::NodeCore;
-use starling_job::job_file::default_learning_rate;
+use starling_job::job_file::{default_learning_rate, evaluation_spec};
 use starling_protocol::algorithm::AlgorithmSpec;
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::formula::LossFormula;
@@ -34,7 +38,9 @@ use starling_protocol::judge::{JudgedBy, Judging};
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::record::Role;
 use starling_protocol::roster::Strangers;
+use starling_protocol::run::Start;
 use starling_protocol::{JobId, ModelName};
+use start::ModelChoice;
 use std::time::Duration;
 
 /// Number of attempts at a request that needs the leader, with a pause in between: a new group elects its leader first,
@@ -46,12 +52,47 @@ const CONFIG_WITHIN: Duration = Duration::from_secs(2);
 /// A step's log entry has 32 bytes for each rollout that it consumed, and must fit in one message of 4 MiB.
 const EPISODES_PER_STEP_MAX: u64 = 130_000;
 
+/// What a submission tells its user.
+#[derive(Default)]
+struct Remarks {
+    notes: Vec<String>,
+    warnings: Vec<String>,
+}
+
+/// Where a submission goes on from. Making it changes nothing in the mesh.
+enum Plan {
+    New(ModelChoice),
+    Resume(Box<Resume>),
+}
+
+impl Plan {
+    /// Also gives `s` the settings that it inherits. `job` is the one that it resumes, unless a job file says which.
+    async fn new(node: &Node, s: &mut Submission, job: Option<JobId>) -> Result<Self, AdminError> {
+        (s.spec.start, s.spec.origin, s.spec.resumes) = (None, None, None);
+        if let Some(request) = s.resume.take() {
+            return Ok(Self::Resume(Box::new(Box::pin(Resume::plan(node, s, request, job)).await?)));
+        }
+        let choice = Box::pin(ModelChoice::of(node, s)).await?;
+        if let Some(named) = &s.evaluation {
+            let trained = Box::pin(choice.trained_by(&node.core, &s.spec.model)).await?;
+            let spec = evaluation_spec(trained.as_ref(), named, &s.spec);
+            s.spec =
+                JobSpec { model: s.spec.model.clone(), ..spec.map_err(|error| AdminError::bad(format!("{error:#}")))? };
+        }
+        Ok(Self::New(choice))
+    }
+}
+
 /// `POST /jobs/check`: all that can be said of a job without its models' weights and its tasks.
 pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChecked, AdminError> {
-    Box::pin(resume::resolve(node, s)).await?;
+    Plan::new(node, s, None).await?;
     let mut warnings = refuse_early(node, s).await?;
     warnings.extend(rows::check_template(node, s).await?);
-    Ok(JobChecked { model: s.spec.model.clone(), warnings, fit: capacity::fit(node, s).await })
+    let mut imports_again = false;
+    for model in std::iter::once(JobModel::trained(s)).chain(JobModel::teacher(s)) {
+        imports_again |= model.imports_again(node).await?;
+    }
+    Ok(JobChecked { model: s.spec.model.clone(), warnings, fit: capacity::fit(node, s).await, imports_again })
 }
 
 /// Refuses what can be refused without the models' weights and the job's tasks. Returns warnings about the teacher.
@@ -96,31 +137,79 @@ fn check_spec(spec: &JobSpec) -> Result<(), AdminError> {
     Ok(())
 }
 
-/// Puts a job into its model's log, behind its warm start; creates the models that the mesh lacks.
-pub(crate) async fn submit_job(node: &Node, mut s: Submission) -> Result<SubmitReport, AdminError> {
-    let of_resume = Box::pin(resume::resolve(node, &mut s)).await?;
-    let of_models = refuse_early(node, &mut s).await?;
-    let rows::Tokenized { submission: s, mut warnings, mut notes } = rows::prepare(node, s).await?;
-    warnings.extend(of_models.into_iter().chain(of_resume.warnings));
-    notes.extend(of_resume.notes);
-    let created = JobModel::trained(&s).create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
-    Box::pin(submit_prepared(node, s, created, Remarks { notes, warnings })).await
+/// `POST /jobs`.
+pub(crate) async fn submit_job(node: &Node, s: Submission) -> Result<SubmitReport, AdminError> {
+    Box::pin(submit(node, s, None)).await
 }
 
-/// Submits a job whose model exists, and whose sets are in this node's store as they will train.
-async fn submit_prepared(
-    node: &Node,
-    mut s: Submission,
-    created: bool,
-    remarks: Remarks,
-) -> Result<SubmitReport, AdminError> {
-    let Remarks { mut notes, mut warnings } = remarks;
-    let (core, model, resumes) = (&node.core, s.spec.model.clone(), s.spec.resumes.clone());
-    if let Some(stage) = &mut s.warm_start {
-        prepare(core, &mut stage.spec, stage.chooses_learning_rate, s.chooses_lora_targets, &mut warnings).await?;
+/// `POST /jobs/{job}/resume`.
+pub(crate) async fn resume(node: Node, id: JobId, request: ResumeRequest) -> Result<SubmitReport, AdminError> {
+    let job = crate::admin::jobs::find(&node.core, &id.to_string()).await?;
+    if job.dropped {
+        let (name, model) = (job.name, job.model);
+        return Err(AdminError::missing(format!("job {name} cannot be resumed, as its model {model} was dropped")));
     }
-    prepare(core, &mut s.spec, s.chooses_learning_rate, s.chooses_lora_targets, &mut warnings).await?;
-    notes.extend(notes_on_defaults(&s));
+    let stored = crate::admin::jobs::latest_run(&node.core, &job.model, id).await?.spec;
+    let submission = Submission { resume: Some(request), ..Submission::new(ModelSource::named(job.model), stored) };
+    Box::pin(submit(&node, submission, Some(id))).await
+}
+
+/// Puts a job into its model's log, behind its warm start, and creates the models that the mesh lacks. All that can be
+/// refused is refused before a job is stopped.
+async fn submit(node: &Node, mut s: Submission, job: Option<JobId>) -> Result<SubmitReport, AdminError> {
+    let (core, plan) = (&node.core, Plan::new(node, &mut s, job).await?);
+    let mut remarks = Remarks { warnings: refuse_early(node, &mut s).await?, notes: Vec::new() };
+    let brings_sets = |named: &serde_json::Map<_, _>| named.contains_key("tasks") || named.contains_key("transcripts");
+    let inherits_sets = match &plan {
+        Plan::Resume(resume) => resume.fetch_tasks(core, &s.spec).await?,
+        Plan::New(_) if s.evaluation.as_ref().is_none_or(brings_sets) => false,
+        Plan::New(_) => task_sets::fetch(core, &s.spec.model, &s.spec).await.map(|()| true)?,
+    };
+    if !inherits_sets {
+        let rows::Tokenized { submission, warnings, notes } = rows::prepare(node, s).await?;
+        s = submission;
+        remarks.warnings.splice(..0, warnings);
+        remarks.notes.extend(notes);
+    }
+    let mut created = match &plan {
+        Plan::New(choice) => Box::pin(choice.fill_in(node, &mut s, &mut remarks)).await?,
+        Plan::Resume(_) => false,
+    };
+    Box::pin(fill_in_settings(core, &mut s, &mut remarks)).await?;
+    Box::pin(start::choose_teacher(node, &mut s, &mut remarks)).await?;
+
+    // Two scripts must not both find a model idle.
+    let _turn = OptionFuture::from(s.beside.then(|| node.submissions.lock())).await;
+    let mut id = None;
+    match plan {
+        Plan::New(_) => {
+            start::stop_abandoned(core, &s, &mut remarks).await?;
+            Box::pin(start::choose_model(node, &mut s, &mut remarks)).await?;
+        }
+        Plan::Resume(resume) => {
+            id = resume.id();
+            created = Box::pin(resume.carry_out(node, &mut s, &mut remarks)).await?;
+            start::stop_abandoned(core, &s, &mut remarks).await?;
+        }
+    }
+    let report = Box::pin(log_submission(core, s, remarks)).await?;
+    Ok(SubmitReport { job: id.unwrap_or(report.job), created, ..report })
+}
+
+/// Fills in what the job has left to the node. Its model exists, and its sets are in this node's store as they will train.
+async fn fill_in_settings(core: &NodeCore, s: &mut Submission, remarks: &mut Remarks) -> Result<(), AdminError> {
+    let Remarks { notes, warnings } = remarks;
+    let (model, start) = (s.spec.model.clone(), start::first_spec(s).start.clone());
+    if let Some(stage) = &mut s.warm_start {
+        let chosen = (stage.chooses_learning_rate, s.chooses_lora_targets);
+        prepare(core, &mut stage.spec, start.as_deref(), chosen, warnings).await?;
+    }
+    prepare(core, &mut s.spec, start.as_deref(), (s.chooses_learning_rate, s.chooses_lora_targets), warnings).await?;
+    if !s.spec.evaluate.is_some() && s.spec.tasks.iter().any(|set| set.heldout.is_some()) {
+        warnings.push("heldout: these tasks are not used, as `evaluate` asks for no evaluation".into());
+    }
+    warnings.extend(capacity::results_warning(core, &s.spec).await);
+    notes.extend(notes_on_defaults(s));
     if let Some(staleness_max) = s.pool_staleness_max.filter(|it| *it > s.spec.staleness_max)
         && has_pool(core, &model)
     {
@@ -128,9 +217,12 @@ async fn submit_prepared(
         s.spec.validate().map_err(AdminError::bad)?;
         notes.push(format!("`staleness_max` defaults to {staleness_max}, because the model has several servers"));
     }
-    if let Some(teacher) = JobModel::teacher(&s) {
-        teacher.create(node, s.spec.trainer.dtype, &mut warnings, &mut notes).await?;
-    }
+    Ok(())
+}
+
+async fn log_submission(core: &NodeCore, s: Submission, remarks: Remarks) -> Result<SubmitReport, AdminError> {
+    let Remarks { notes, mut warnings } = remarks;
+    let (model, resumes, created) = (s.spec.model.clone(), s.spec.resumes.clone(), false);
     let mut warm_start = None;
     if let Some(stage) = s.warm_start {
         let (steps, learning_rate) = (stage.spec.steps, stage.spec.trainer.learning_rate);
@@ -150,7 +242,18 @@ async fn submit_prepared(
         None => None,
     };
     warnings.extend(capacity_warning.clone());
-    Ok(SubmitReport { job, model, created, learning_rate, warnings, capacity_warning, notes, warm_start, resumes })
+    Ok(SubmitReport {
+        job,
+        submission: job,
+        model,
+        created,
+        learning_rate,
+        warnings,
+        capacity_warning,
+        notes,
+        warm_start,
+        resumes,
+    })
 }
 
 /// Says which of the defaults for adapters a new job has got.
@@ -184,8 +287,8 @@ fn has_pool(core: &NodeCore, model: &ModelName) -> bool {
 async fn prepare(
     core: &NodeCore,
     spec: &mut JobSpec,
-    chooses_learning_rate: bool,
-    chooses_lora_targets: bool,
+    start: Option<&Start>,
+    (chooses_learning_rate, chooses_lora_targets): (bool, bool),
     warnings: &mut Vec<String>,
 ) -> Result<(), AdminError> {
     let model = spec.model.clone();
@@ -202,7 +305,7 @@ async fn prepare(
         false => tokio::time::timeout(CONFIG_WITHIN, config()).await.ok().and_then(Result::ok),
     };
     if config.as_deref().is_some_and(int4::is_declared) {
-        int4::check_job(core, spec).await?;
+        int4::check_job(core, spec, start).await?;
     }
     let Some(architecture) = config.map(|config| Architecture::of(&model, &config)).transpose()? else { return Ok(()) };
     if chooses_learning_rate {
@@ -254,24 +357,31 @@ async fn propose(core: &NodeCore, model: &ModelName, entry: &ControlEntry) -> Re
 /// `POST /jobs/{job}/stop`.
 pub(crate) async fn stop(node: Node, job: JobId) -> Result<JobStopped, AdminError> {
     let core = &node.core;
-    let model = match core.models().list().into_iter().find(|announced| announced.running_job == Some(job)) {
-        Some(announced) => Some(announced.model),
-        None => crate::admin::jobs::find(&node, job).await.ok().filter(|it| it.end.is_none()).map(|it| it.model),
+    let open = crate::admin::jobs::find(core, &job.to_string()).await.ok().filter(|it| it.end.is_none());
+    let open = open.and_then(|it| Some((it.model, *it.submissions.last()?)));
+    // The model's servers may not tell their jobs while they elect a leader.
+    let announced = || {
+        core.models()
+            .list()
+            .into_iter()
+            .find(|it| it.running_run == Some(job))
+            .and_then(|it| Some((it.model, it.running_job?)))
     };
-    let model = model.ok_or_else(|| {
+    let (model, current) = open.or_else(announced).ok_or_else(|| {
         AdminError::missing(format!("job {job} neither runs nor waits on this mesh, as far as this node knows"))
     })?;
-    let end = JobEnd::Stopped;
-    proposal::commit(core, &model, ControlEntry::JobEnded { job, end: end.clone(), by: Some(core.node()) })
-        .await
-        .map_err(AdminError::failed)?;
-    Ok(JobStopped { job, end })
+    stop_submission(core, &model, current).await?;
+    Ok(JobStopped { job, end: JobEnd::Stopped })
+}
+
+async fn stop_submission(core: &NodeCore, model: &ModelName, job: JobId) -> Result<(), AdminError> {
+    let entry = ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: Some(core.node()) };
+    proposal::commit(core, model, entry).await.map_err(AdminError::failed)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use starling_api::types::jobs::{ModelOrigin, ModelSource};
     use starling_job::job_file::JobFile;
 
     fn name(name: &str) -> ModelName {
@@ -280,12 +390,13 @@ mod tests {
 
     #[test]
     fn a_submission_says_what_the_node_made_and_chose() {
-        let text = "name = 'a'\nsteps = 1\nmodel = { name = 'toy' }\ntasks = 'callers'";
+        let text = "name = 'a'\nsteps = 1\nmodel = { name = 'toy', from = 'embedded' }\ntasks = 'callers'";
         let submitted = JobFile::parse(text).unwrap().into_submission(std::path::Path::new("."));
-        let mut submitted = futures::executor::block_on(submitted).unwrap();
-        assert!(submitted.chooses_learning_rate && !submitted.only_existing);
+        let submitted = futures::executor::block_on(submitted).unwrap();
+        assert!(submitted.chooses_learning_rate);
         let report = |created, learning_rate| SubmitReport {
             job: JobId([7; 16]),
+            submission: JobId([7; 16]),
             model: name("toy"),
             created,
             learning_rate,
@@ -298,9 +409,7 @@ mod tests {
         let there = report(false, None).text(&submitted);
         assert!(there.ends_with("trains toy (already on the mesh)"), "{there}");
         let made = report(true, Some(2e-4)).text(&submitted);
-        assert!(made.contains("a copy of the embedded 0.9 M model, as no model had that name"), "{made}");
+        assert!(made.contains("a copy of the embedded 0.9 M model"), "{made}");
         assert!(made.contains("\nlearning rate 2e-4, by the model's size"), "{made}");
-        submitted.model = ModelSource { from: Some(ModelOrigin::Embedded), ..submitted.model };
-        assert!(report(true, None).text(&submitted).ends_with("a copy of the embedded 0.9 M model)"));
     }
 }

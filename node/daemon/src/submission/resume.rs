@@ -1,294 +1,328 @@
-//! Jobs that resume others: `resume = true` in a job file, and `POST /jobs/{job}/resume`.
+//! Resumes. `job resume`, `resume = true` and the Python package all send a run and the keys that change.
 
-use super::job_models::{JobModel, is_known};
-use super::{stop, submit_prepared, with_leader};
-use crate::admin::jobs;
+use super::Remarks;
+use super::start::ModelChoice;
+use crate::admin::jobs::{self, latest_run};
 use crate::admin::versions::Version;
 use crate::error::AdminError;
 use crate::node::Node;
-use starling_api::types::jobs::{Job, ModelSource, ResumeRequest, Submission, SubmitReport};
-use starling_core::NodeCore;
-use starling_job::job_file::resumed_spec;
+use starling_api::types::jobs::{ModelSource, ResumeRequest, Submission};
+use starling_core::{NodeCore, Recency};
+use starling_job::job_file::{differences, resumed_spec};
 use starling_protocol::deployment::BundleStatus;
 use starling_protocol::job::{JobSpec, ScheduleShape};
-use starling_protocol::resume::ResumePoint;
-use starling_protocol::roster::Strangers;
-use starling_protocol::status::{JobStatus, ModelStatus};
+use starling_protocol::resume::{ResumePoint, Resumed};
+use starling_protocol::run::{Start, StartPoint, StepProgress, job_named};
+use starling_protocol::script::Clients;
+use starling_protocol::wire::history::RunDetails;
 use starling_protocol::words::count;
-use starling_protocol::{JobId, ModelName, PolicyVersion, pin};
+use starling_protocol::{JobId, ModelName};
+use std::collections::BTreeMap;
 
-/// What a submission tells its user.
-#[derive(Default)]
-pub(super) struct Remarks {
-    pub(super) notes: Vec<String>,
-    pub(super) warnings: Vec<String>,
+/// A resume that can be submitted.
+pub(super) struct Resume {
+    /// `None` for a copy that has not trained itself.
+    run: Option<RunDetails>,
+    /// The settings that the resume changes.
+    stored: JobSpec,
+    version: Version,
+    request: ResumeRequest,
+    /// Whether the run goes on under its id. A fork, and a job from an earlier step, are new runs.
+    continues: bool,
 }
 
-/// Gives a submission with `resume` the stored settings of its model's last job.
-pub(super) async fn resolve(node: &Node, submission: &mut Submission) -> Result<Remarks, AdminError> {
-    let Some(changes) = submission.resume.take() else { return Ok(Remarks::default()) };
-    let (core, model) = (&node.core, submission.spec.model.clone());
-    let untrained =
-        || AdminError::bad(format!("resume: expected a model with a job to resume, but {model} has had no step"));
-    if !JobModel::trained(submission).exists(node).await? {
-        return Err(untrained());
-    }
-    let status = status_of(core, &model).await?;
-    check_idle(&status.jobs, None)?;
-    let point = point_of(core, &model, status.version.unwrap_or_default()).await?.ok_or_else(untrained)?;
-    let spec = resumed_spec(&point.source.spec, &changes, submission.spec.clone()).map_err(refused)?;
-    submission.spec = JobSpec { resumes: Some(point.place()), ..spec };
-    submission.chooses_learning_rate = false;
-    submission.chooses_lora_targets = false;
-    submission.pool_staleness_max = None;
-    let mut remarks = remarks_on(&submission.spec, &point, &status);
-    if submission.warm_start.take().is_some() {
-        remarks.notes.push("a resumed job does not repeat its warm start, so `transcripts` is not used".into());
-    }
-    Ok(remarks)
-}
-
-/// `POST /jobs/{job}/resume`. All that can be refused is refused before a job is stopped or a model is created.
-pub(crate) async fn resume(node: Node, id: JobId, request: ResumeRequest) -> Result<SubmitReport, AdminError> {
-    let core = &node.core;
-    let job = jobs::find(&node, id).await?;
-    let model = &job.model;
-    if job.dropped {
-        return Err(AdminError::missing(format!(
-            "job {} cannot be resumed, as its model {model} was dropped",
-            job.name
-        )));
-    }
-    let stored = core.job(model, id).await;
-    let stored = stored.ok_or_else(|| AdminError::failed(format!("no server of {model} reports job {id}")))?;
-    let mut plan = Plan::new(core, &job, &stored, &request).await?;
-    Box::pin(check_teacher(&node, &stored)).await?;
-    fetch_tasks(core, &stored).await?;
-    match &request.fork {
-        Some(fork) => plan.fork(&node, fork).await?,
-        None if job.end.is_none() => {
-            stop(node.clone(), id).await?;
-            plan = Plan::new(core, &job, &stored, &request).await?;
-        }
-        None => {}
-    }
-    let Plan { spec, point, version } = plan;
-    let mut remarks = point.map_or_else(Remarks::default, |point| remarks_on(&spec, &point, &version.status));
-    if spec.resumes.is_none() {
-        remarks
-            .notes
-            .push(format!("the job starts anew, since version {} is from before its first step", version.version));
-    }
-    for set in spec.tasks.iter().filter(|set| set.own.sampling.is_some() && spec.sampling != stored.sampling) {
-        remarks.warnings.push(format!("sampling: the task set {:?} keeps its own settings", set.name));
-    }
-    if stored.strangers == Strangers::Unsaid {
-        remarks
-            .notes
-            .push("the earlier job is of a release that trusted every node; this one trains only on invited nodes' work, unless \
-             you submit its file with `resume = true` and `strangers`".into());
-    }
-    let has_agent = version.status.agents.bundles.iter().any(|bundle| bundle.status == BundleStatus::Current);
-    if let Some(fork) = request.fork.as_ref().filter(|_| has_agent && !spec.supervised) {
-        remarks.warnings.push(format!(
-            "the agent that is deployed for {model} does not run for the fork; deploy it with `starling agent deploy \
-             --model {fork} PATH`"
-        ));
-    }
-    let submission = Submission::new(ModelSource::named(spec.model.clone()), spec);
-    Box::pin(submit_prepared(&node, submission, request.fork.is_some(), remarks)).await
-}
-
-/// A job that is ready to go on from a version.
-struct Plan<'a> {
-    spec: JobSpec,
-    version: Version<'a>,
-    /// `None` for the version with which the run began.
-    point: Option<Box<ResumePoint>>,
-}
-
-impl<'a> Plan<'a> {
-    async fn new(
-        core: &'a NodeCore,
-        job: &'a Job,
-        stored: &JobSpec,
-        request: &ResumeRequest,
+impl Resume {
+    /// Gives `s` the stored settings of the run of `job`, or else of the one that its file means.
+    pub(super) async fn plan(
+        node: &Node,
+        s: &mut Submission,
+        request: ResumeRequest,
+        job: Option<JobId>,
     ) -> Result<Self, AdminError> {
-        let model = &job.model;
-        let status = status_of(core, model).await?;
-        let first: u64 = status.jobs.iter().take_while(|other| other.job != job.job).map(|other| other.steps).sum();
-        let last = first + status.jobs.iter().find(|other| other.job == job.job).map_or(0, |own| own.steps);
-        let name = match request.from.as_deref() {
-            None => last.to_string(),
-            Some(pin::BEST) if job.best.is_some() => pin::best_of(job.job),
-            Some(name) => name.to_owned(),
+        let (core, is_file) = (&node.core, job.is_none());
+        let (model, job) = match job {
+            Some(job) => (s.spec.model.clone(), Some(job)),
+            None => run_of_file(node, s, &request).await?,
         };
-        let version = Version::newest_in(core, model, status)?.choose(&name)?;
-        let run_start = first.saturating_sub(stored.steps_before());
-        if !(run_start..=last).contains(&version.version.steps()) || !version.status.lineage.contains(version.version) {
-            let got = version.version;
-            return Err(AdminError::bad(format!(
-                "from: expected a version of this job, {run_start} to {last}, got {got}"
+        let run = match job {
+            Some(job) => Some(latest_run(core, &model, job).await?),
+            None => None,
+        };
+        if let Some(run) = run.as_ref().filter(|run| run.status.of == 0) {
+            let origin = run.status.origin.as_ref().map(|it| format!(" of job {}", it.job.short())).unwrap_or_default();
+            return Err(AdminError::bad(format!("resume: expected a job that trains, got an evaluation{origin}")));
+        }
+        let version = match &run {
+            Some(run) if run.status.versions.is_none() && request.from.is_none() => {
+                Version::of(core, model.clone(), None, None, false).await?
+            }
+            _ => Version::of(core, model.clone(), job, request.from.as_deref(), true).await?,
+        };
+        let stored = run.as_ref().map(|run| &run.spec).or(version.found.point.as_ref().map(|it| &it.source.spec));
+        let untrained =
+            || AdminError::bad(format!("resume: expected a model with a job to resume, but {model} has had none"));
+        let stored = stored.ok_or_else(untrained)?.clone();
+        let is_last = |run: &RunDetails| request.from.is_none() || version.step() == Some(run.status.steps);
+        let continues =
+            request.fork.is_none() && run.as_ref().is_some_and(|run| is_last(run) && run.carried_steps.is_none());
+        if !continues && run.as_ref().is_some_and(|run| run.status.versions.is_none()) {
+            return Err(AdminError::conflict(format!(
+                "job {} has not begun, so it has no version to go on from",
+                stored.name
             )));
         }
-        if request.fork.is_none() {
-            check_idle(&version.status.jobs, Some(job.job))?;
-            if !version.is_newest() {
-                let (got, newest) = (version.version, version.status.version.unwrap_or_default());
-                return Err(AdminError::conflict(format!(
-                    "fork: expected the name of a new model, got none; {model} is at version {newest} and cannot go back to {got}"
-                )));
+        let spec = resumed_spec(&stored, &request.set, is_file.then_some(&s.spec));
+        s.spec = JobSpec { model: model.clone(), ..spec.map_err(|error| AdminError::bad(format!("{error:#}")))? };
+        if let Some(fork) = &request.fork {
+            check_fork(core, &version, fork).await?;
+            if !request.set.contains_key("name") {
+                s.spec.name = fork.to_string();
             }
+        } else {
+            super::start::check_not_teaching(core, &model).await?;
         }
-        let done = stored.steps_before().saturating_add(version.version.steps()) - first;
-        let point = if done == 0 { None } else { point_of(core, model, version.version).await? };
-        let steps = request.steps.unwrap_or(stored.planned_steps().saturating_sub(done));
-        if steps == 0 {
-            let planned = stored.planned_steps();
+        let has_other_code =
+            s.spec.clients == Some(Clients::Any) || has_deployed_agent(&version) && request.fork.is_none();
+        match s.spec.script.as_mut().zip(stored.script.as_ref()).filter(|(own, _)| own.functions.is_empty()) {
+            // Without a function of its own, the script only watches. The job stays one that only its own code runs.
+            Some((own, earlier)) if has_other_code || request.change_functions => {
+                (own.functions, own.reward_weights) = (earlier.functions.clone(), earlier.reward_weights.clone());
+            }
+            _ => check_functions(&stored, &s.spec, request.change_functions)?,
+        }
+        s.model = ModelSource::named(model);
+        (s.model_parts, s.chooses_learning_rate, s.chooses_lora_targets, s.pool_staleness_max) = Default::default();
+        s.share_gated_weights |= stored.strangers.may_serve();
+        s.abandoned.extend(&request.abandoned);
+        let resume = Self { run, stored, version, request, continues };
+        resume.place(&mut s.spec).await?;
+        Ok(resume)
+    }
+
+    /// The id that the job keeps.
+    pub(super) fn id(&self) -> Option<JobId> {
+        self.run.as_ref().filter(|_| self.continues).map(|run| run.status.job)
+    }
+
+    /// Sets the steps of `spec`, and where they go on from.
+    async fn place(&self, spec: &mut JobSpec) -> Result<(), AdminError> {
+        let point = self.version.found.point.as_ref();
+        (spec.resumes, spec.start, spec.origin) = match (&self.run, point) {
+            (Some(RunDetails { status, spec, .. }), _) if self.continues => {
+                let version = status.versions.map(|(_, last)| last).unwrap_or_default();
+                let resumed = Resumed { model: spec.model.clone(), job: status.current, version, steps: status.steps };
+                (Some(resumed), Some(Box::new(Start::LastStep)), None)
+            }
+            (_, Some(ResumePoint { source, optimizer_state, reference, .. })) => {
+                let weights = self.version.to_keep().await?;
+                let (optimizer_state, reference) = (optimizer_state.clone(), reference.clone());
+                let start = StartPoint { weights, optimizer_state, reference };
+                let progress =
+                    StepProgress { point: start, sets: source.sets.clone(), rate_factor: source.rate_factor };
+                (
+                    point.map(ResumePoint::place),
+                    Some(Box::new(Start::Step(progress))),
+                    self.version.found.named.step.clone(),
+                )
+            }
+            (_, None) => {
+                let start = Start::Weights(self.version.to_keep().await?);
+                (None, Some(Box::new(start)), self.version.found.named.step.clone())
+            }
+        };
+        let (done, planned) = (spec.steps_before(), self.stored.planned_steps());
+        spec.steps = self.request.steps.unwrap_or(planned.saturating_sub(done));
+        if spec.steps == 0 {
             return Err(AdminError::bad(format!(
                 "steps: expected the number of further steps, got none; the job has taken {done} of its {planned}"
             )));
         }
-        let frame = JobSpec { model: request.fork.as_ref().unwrap_or(model).clone(), steps, ..stored.clone() };
-        let mut spec = resumed_spec(stored, &request.set, frame).map_err(refused)?;
-        spec.resumes = point.as_ref().map(|point| point.place());
-        // Release 0.1.0 had no such setting, and no new job trusts untrusted nodes unless its user says so.
-        if spec.strangers == Strangers::Unsaid {
-            spec.strangers = Strangers::Off;
-        }
-        if let Some(fork) = &request.fork {
-            if !request.set.contains_key("name") {
-                spec.name = fork.to_string();
-            }
-            // Only a deployer may drop the new model.
-            if !spec.deployers.contains(&core.node()) {
-                spec.deployers.push(core.node());
-            }
-        }
-        super::check_spec(&spec)?;
-        Ok(Self { spec, version, point })
-    }
-
-    /// Creates the model `name`, unless an interrupted attempt has.
-    async fn fork(&mut self, node: &Node, name: &ModelName) -> Result<(), AdminError> {
-        let core = &node.core;
-        if self.point.as_ref().is_some_and(|point| !self.version.can_fork(point)) {
-            let model = self.version.model;
-            return Err(AdminError::conflict(format!(
-                "fork: {model} stores its adapters as release 0.2.0 did; resume the job for one step without a fork first"
-            )));
-        }
-        let is_unused_copy =
-            |copy: ModelStatus| copy.jobs.is_empty() && copy.weights.as_ref() == Some(&self.version.weights);
-        // After a restart, it takes a moment until the copy's group answers.
-        let earlier_copy = with_leader(|| async {
-            if !is_known(core, name) {
-                return Ok(None);
-            }
-            core.status_at_group(name).await.map(Some).map_err(|error| error.to_string())
-        });
-        if !earlier_copy.await?.is_some_and(is_unused_copy) {
-            self.version.copy(core, name).await?;
-        }
-        if self.point.is_some() {
-            self.point = point_of(core, name, PolicyVersion(0)).await?;
-            if self.point.as_ref().map(|point| point.place()) != self.spec.resumes {
-                return Err(AdminError::conflict(format!(
-                    "fork: expected a new name, got {name}, which is another copy"
-                )));
-            }
-        }
         Ok(())
     }
-}
 
-fn check_idle(jobs: &[JobStatus], except: Option<JobId>) -> Result<(), AdminError> {
-    match jobs.iter().find(|job| job.end.is_none() && job.of > 0 && Some(job.job) != except) {
-        Some(JobStatus { name, job, .. }) => Err(AdminError::conflict(format!(
-            "resume: the model's job {name} ({}) is not over; stop it first, or resume on a fork",
-            job.short()
-        ))),
-        None => Ok(()),
+    /// Stops the run if it goes on under its id, or creates the fork. All that can be refused has been refused before.
+    pub(super) async fn carry_out(
+        mut self,
+        node: &Node,
+        s: &mut Submission,
+        remarks: &mut Remarks,
+    ) -> Result<bool, AdminError> {
+        let core = &node.core;
+        if let Some(run) = self.run.as_ref().filter(|run| self.continues && run.status.end.is_none()) {
+            let (model, job, has_begun) = (run.spec.model.clone(), run.status.job, run.status.versions.is_some());
+            super::stop_submission(core, &model, run.status.current).await?;
+            self.run = Some(latest_run(core, &model, job).await?);
+            if has_begun {
+                self.version = Version::of(core, model, Some(job), None, true).await?;
+            }
+            self.place(&mut s.spec).await?;
+        }
+        if let Some(fork) = &self.request.fork {
+            if !super::job_models::is_known(core, fork) {
+                self.version.copy(fork).await?;
+            }
+            s.spec.model = fork.clone();
+        }
+        self.add_remarks(&s.spec, remarks);
+        if s.warm_start.take().is_some() {
+            remarks.notes.push("a resumed job does not repeat its warm start, so `transcripts` is not used".into());
+        }
+        Ok(self.request.fork.is_some())
     }
-}
 
-fn refused(error: anyhow::Error) -> AdminError {
-    AdminError::bad(format!("{error:#}"))
-}
-
-/// This node's own replica may not have applied the last step yet.
-async fn status_of(core: &NodeCore, model: &ModelName) -> Result<ModelStatus, AdminError> {
-    with_leader(|| async { core.status_at_group(model).await.map_err(|error| error.to_string()) }).await
-}
-
-async fn point_of(
-    core: &NodeCore,
-    model: &ModelName,
-    version: PolicyVersion,
-) -> Result<Option<Box<ResumePoint>>, AdminError> {
-    with_leader(|| async { core.resume_point(model, version).await.map_err(|error| error.to_string()) }).await
-}
-
-/// The teacher may have been dropped since the job was submitted.
-async fn check_teacher(node: &Node, spec: &JobSpec) -> Result<(), AdminError> {
-    let submission = Submission::new(ModelSource::named(spec.model.clone()), spec.clone());
-    if let Some(teacher) = JobModel::teacher(&submission) {
-        teacher.exists(node).await?;
-    }
-    Ok(())
-}
-
-async fn fetch_tasks(core: &NodeCore, spec: &JobSpec) -> Result<(), AdminError> {
-    let sources = core.models().sources_of(&spec.model);
-    for set in &spec.tasks {
-        for file in std::iter::once(&set.train).chain(&set.heldout) {
-            core.blobs().hold(file, &sources).await.map_err(|error| {
-                AdminError::missing(format!(
-                    "the task set {:?} is no longer stored; submit the job's file again with `resume = true` ({error})",
-                    set.name
-                ))
-            })?;
+    /// Says where `spec` goes on, and how that differs from a run that had never ended.
+    fn add_remarks(&self, spec: &JobSpec, Remarks { notes, warnings }: &mut Remarks) {
+        let (stored, done, planned) = (&self.stored, spec.steps_before(), spec.planned_steps());
+        let how = if self.continues { "it resumes job" } else { "it is a new job, which goes on from job" };
+        notes.push(format!("{how} {} at step {done}, with steps {} to {planned}", stored.name, done + 1));
+        let mut changes = differences(stored, spec);
+        changes.retain(|change| self.request.fork.is_none() || !change.starts_with("name "));
+        notes.extend((!changes.is_empty()).then(|| format!("it changes {}", changes.join("; "))));
+        let best = self.run.as_ref().filter(|_| self.continues).and_then(|run| run.status.best_step);
+        if let Some(best) = best.filter(|_| spec.evaluate.is_some() && !spec.is_scored_like(stored)) {
+            notes.push(format!(
+                "held-out tasks are now scored differently, so `best` begins anew; the best so far, step {best}, is kept"
+            ));
+        }
+        for set in spec.tasks.iter().filter(|set| set.own.sampling.is_some() && spec.sampling != stored.sampling) {
+            if !self.request.set.contains_key("tasks") {
+                warnings.push(format!("sampling: the task set {:?} keeps its own settings", set.name));
+            }
+        }
+        if let Some(fork) = self.request.fork.as_ref().filter(|_| has_deployed_agent(&self.version) && !spec.supervised)
+        {
+            warnings.push(format!(
+                "the agent that is deployed for {} does not run for the fork; deploy it with `starling agent deploy --model \
+                 {fork} PATH`",
+                stored.model
+            ));
+        }
+        let Some(point) = self.version.found.point.as_ref().filter(|_| done > 0) else { return };
+        let (trainer, before) = (&spec.trainer, &point.source.spec.trainer);
+        let mut rate_factor = point.source.rate_factor.filter(|_| trainer.update_kl_target.is_some());
+        if let Some(factor) = rate_factor.take_if(|_| trainer.learning_rate.total_cmp(&before.learning_rate).is_ne()) {
+            notes.push(format!(
+                "steering starts again from the new learning rate; it had multiplied the old rate by {factor:.2}"
+            ));
+        }
+        if trainer.schedule.shape != ScheduleShape::Constant && planned != stored.planned_steps() {
+            let rate = trainer.learning_rate * rate_factor.unwrap_or(1.0) * trainer.schedule.factor(done, planned);
+            notes.push(format!(
+                "the learning rate goes on at {rate:.2e}, as if {planned} steps had been planned instead of {}",
+                stored.planned_steps()
+            ));
+        }
+        if point.optimizer_state.is_none() {
+            let kept =
+                self.run.iter().flat_map(|run| &run.status.kept).filter(|it| it.has_optimizer_state && it.step != done);
+            let nearest = kept.map(|it| it.step).min_by_key(|step| step.abs_diff(done));
+            let nearest = nearest.map(|step| format!("; the nearest step with a state is {step}")).unwrap_or_default();
+            warnings.push(format!("no optimizer state of step {done} is kept, so the optimizer starts anew{nearest}"));
+        } else if point.optimizer_age > 0 {
+            let steps = count(point.optimizer_age, "step");
+            warnings.push(format!("the optimizer goes on from its state of {steps} before step {done}"));
+        }
+        if trainer.algorithm.needs_reference() && trainer.lora.is_none() && point.reference.is_none() {
+            warnings.push(format!("the job's first weights are not kept, so step {done} becomes the reference policy"));
         }
     }
-    Ok(())
+
+    /// Has this node hold the task sets that `spec` inherits, and returns whether it does inherit them.
+    pub(super) async fn fetch_tasks(&self, core: &NodeCore, spec: &JobSpec) -> Result<bool, AdminError> {
+        let inherits = !["tasks", "transcripts"].iter().any(|key| self.request.set.contains_key(*key));
+        if inherits {
+            super::task_sets::fetch(core, &self.stored.model, spec).await?;
+        }
+        Ok(inherits)
+    }
 }
 
-/// Says where `spec` goes on, and how that differs from a run that had never ended. `status` is of the resumed model.
-fn remarks_on(spec: &JobSpec, point: &ResumePoint, status: &ModelStatus) -> Remarks {
-    let ResumePoint { source, version, .. } = point;
-    let (done, planned) = (spec.steps_before(), spec.planned_steps());
-    let mut remarks = Remarks::default();
-    let (name, model) = (&source.spec.name, &source.spec.model);
-    remarks.notes.push(format!("it resumes job {name} from {model}@{version}, with steps {} to {planned}", done + 1));
-    let (schedule, before) = (spec.trainer.schedule, &source.spec.trainer);
-    let is_steered = spec.trainer.update_kl_target.is_some();
-    let mut rate_factor = source.rate_factor.filter(|_| is_steered);
-    if let Some(factor) = rate_factor.take_if(|_| spec.trainer.learning_rate.total_cmp(&before.learning_rate).is_ne()) {
-        remarks.notes.push(format!(
-            "steering starts again from the new learning rate; it had multiplied the old rate by {factor:.2}"
-        ));
+/// The run that `resume = true` means: the one with the file's `name`, or else the one whose version its `model` means.
+async fn run_of_file(
+    node: &Node,
+    s: &mut Submission,
+    request: &ResumeRequest,
+) -> Result<(ModelName, Option<JobId>), AdminError> {
+    let (core, choice) = (&node.core, ModelChoice::of(node, s).await?);
+    let model = s.spec.model.clone();
+    if !super::JobModel::trained(s).exists(node).await? {
+        return Err(AdminError::bad(format!(
+            "resume: expected a model with a job to resume, but {model} has had none"
+        )));
     }
-    if schedule.shape != ScheduleShape::Constant && planned != source.spec.planned_steps() {
-        let rate = spec.trainer.learning_rate * rate_factor.unwrap_or(1.0) * schedule.factor(done, planned);
-        remarks.notes.push(format!(
-            "the learning rate goes on at {rate:.2e}, as if {planned} steps had been planned instead of {}",
-            source.spec.planned_steps()
-        ));
+    if let ModelChoice::Version(version) = &choice {
+        if s.model.version.is_some() {
+            return Err(AdminError::bad(
+                "model.version: expected none with `resume`; `starling job resume --from` goes back",
+            ));
+        }
+        return Ok((model, version.found.named.step.as_ref().map(|step| step.job)));
     }
-    if point.optimizer_state.is_none() {
-        let nearest = crate::admin::versions::nearest_with_state(status, *version);
-        let nearest = nearest.map(|kept| format!("; the nearest version with a state is {kept}")).unwrap_or_default();
-        remarks
-            .warnings
-            .push(format!("no optimizer state of version {version} is kept, so the optimizer starts anew{nearest}"));
-    } else if point.optimizer_age > 0 {
-        let steps = count(point.optimizer_age, "step");
-        remarks.warnings.push(format!("the optimizer goes on from its state of {steps} before version {version}"));
+    super::JobModel::trained(s).check_source(node).await?;
+    let own =
+        super::with_leader(|| async { core.latest_jobs(&model).await.map_err(|error| error.to_string()) }).await?;
+    if let Some(name) = request.set.get("name").and_then(|name| name.as_str()) {
+        let mut runs = Vec::new();
+        for related in jobs::family(core, &model) {
+            let of_model = core.jobs_of(&related, Recency::Any).await.map_err(AdminError::failed)?;
+            runs.extend(
+                of_model.into_iter().filter(|job| job.of > 0 && job.name == name).map(|job| (related.clone(), job)),
+            );
+        }
+        let named = job_named(runs.iter().map(|(_, job)| job), name).ok().map(|job| job.job);
+        if let Some((model, job)) = runs.into_iter().find(|(_, job)| Some(job.job) == named) {
+            return Ok((model, Some(job.job)));
+        }
     }
-    if spec.trainer.algorithm.needs_reference() && spec.trainer.lora.is_none() && point.reference.is_none() {
-        remarks
-            .warnings
-            .push(format!("the run's first weights are not kept, so version {version} becomes the reference policy"));
+    let served = Version::of(core, model.clone(), None, None, false).await?.found.named.step.map(|step| step.job);
+    // The run behind a warm start is the one that its user knows.
+    let behind = own
+        .iter()
+        .rfind(|job| job.settings.as_ref().is_some_and(|it| it.warm_start.is_some() && it.warm_start == served));
+    let newest = own.iter().rfind(|job| job.of > 0);
+    Ok((model, behind.map(|job| job.job).or(served).or(newest.map(|job| job.job))))
+}
+
+/// Refuses the name of a fork, unless it is new or an interrupted attempt has left an unused copy under it.
+async fn check_fork(core: &NodeCore, version: &Version, name: &ModelName) -> Result<(), AdminError> {
+    if version.found.point.as_ref().is_some_and(|point| !version.can_fork(point)) {
+        return Err(AdminError::conflict(format!(
+            "fork: {} stores its adapters as release 0.2.0 did; resume the job for one step without a fork first",
+            version.model
+        )));
     }
-    remarks
+    if super::job_models::is_known(core, name) {
+        let jobs =
+            super::with_leader(|| async { core.latest_jobs(name).await.map_err(|error| error.to_string()) }).await?;
+        if jobs.is_empty()
+            && Version::of(&version.core, name.clone(), None, None, false).await?.weights == version.weights
+        {
+            return Ok(());
+        }
+    }
+    version.core.check_new_model(name).await.map_err(AdminError::conflict)
+}
+
+fn has_deployed_agent(version: &Version) -> bool {
+    version.status.agents.bundles.iter().any(|bundle| bundle.status == BundleStatus::Current)
+}
+
+/// A script that lacks one of the run's functions would train on another reward.
+fn check_functions(stored: &JobSpec, spec: &JobSpec, may_change: bool) -> Result<(), AdminError> {
+    let functions = |spec: &JobSpec| spec.script.as_ref().map(|script| script.functions.clone()).unwrap_or_default();
+    let (mut before, mut now) = (functions(stored), functions(spec));
+    before.values_mut().chain(now.values_mut()).for_each(|names| names.sort_unstable());
+    if may_change || before.is_empty() || before == now {
+        return Ok(());
+    }
+    let shown = |functions: BTreeMap<String, Vec<String>>| {
+        let arguments = functions.iter().map(|(argument, names)| format!("{argument}=[{}]", names.join(", ")));
+        Some(arguments.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty()).unwrap_or("none".into())
+    };
+    Err(AdminError::bad(format!(
+        "expected the functions of job {}, {}, got {}; pass them again, or change them with `change_functions=True`",
+        stored.name,
+        shown(before),
+        shown(now)
+    )))
 }

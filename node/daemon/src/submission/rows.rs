@@ -120,6 +120,7 @@ pub(crate) async fn preview(
         return Err(AdminError::bad(format!("rows: expected at most {PREVIEWED_MAX}, got {rows}")));
     }
     requests::check(&submission.spec)?;
+    super::start::ModelChoice::of(&node, &mut submission).await?;
     store_files(&node, &mut submission).await?;
     let model = JobModel::trained(&submission);
     if model.exists(&node).await? {

@@ -8,6 +8,7 @@ use starling_core::NodeCore;
 use starling_core::blobs::BlobError;
 use starling_core::runtime::blocking;
 use starling_core::task_sets::{TaskReadError, TaskReader};
+use starling_protocol::ModelName;
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
 use starling_storage::blobs::put_blob;
@@ -49,6 +50,22 @@ pub(crate) async fn take(core: &NodeCore, spec: &mut JobSpec) -> Result<Vec<Mani
     synced.map_err(AdminError::failed)?;
     let all = spec.tasks.iter().flat_map(|set| set.manifests()).map(|file| (file.hash, file.clone()));
     Ok(all.collect::<BTreeMap<_, _>>().into_values().collect())
+}
+
+/// Has this node hold the sets that `spec` inherits from a job of `model`.
+pub(super) async fn fetch(core: &NodeCore, model: &ModelName, spec: &JobSpec) -> Result<(), AdminError> {
+    let sources = core.models().sources_of(model);
+    for set in &spec.tasks {
+        for file in std::iter::once(&set.train).chain(&set.heldout) {
+            core.blobs().hold(file, &sources).await.map_err(|error| {
+                AdminError::missing(format!(
+                    "tasks: the set {:?} is no longer stored, so name it again ({error})",
+                    set.name
+                ))
+            })?;
+        }
+    }
+    Ok(())
 }
 
 /// Reads all of `file`, and stores its index if it needs one.

@@ -4,6 +4,7 @@ pub(crate) mod invitation;
 
 use crate::node::Node;
 use crate::reach;
+use crate::serving::model_choice::NoModel;
 use parking_lot::Mutex;
 use starling_agents::RunnerStats;
 use starling_api::types::machine::describe_reasons;
@@ -12,6 +13,7 @@ use starling_api::types::waits::{self, Reason};
 use starling_core::NodeCore;
 use starling_core::client::AwaitedPeer;
 use starling_protocol::record::{Intake, Role};
+use starling_protocol::script::JobAgents;
 use starling_protocol::status::Blocker;
 use starling_protocol::wire::{ModelAnnouncement, WaitReason};
 use starling_protocol::words::{Quotes, count};
@@ -294,21 +296,28 @@ fn why_no_episodes(node: &Node) -> Reason {
     if models.is_empty() {
         return if core.is_cut_off() { Reason::PeersUnreachable } else { Reason::NoModel };
     }
-    let runs = |model: &ModelName| models.iter().any(|known| known.model == *model && known.running_job.is_some());
+    let chosen = match node.model_choice.choose(&models, Instant::now()) {
+        Ok(chosen) => chosen,
+        Err(NoModel::Several(_)) => return Reason::SeveralModels,
+        Err(NoModel::Starting | NoModel::HomeIsIdle(_)) => return Reason::NoJob,
+    };
+    let runs = |model: &ModelName| chosen.contains(model);
     // The runner has the words of the last one.
     match node.backend.client().held_back().into_iter().rfind(|(model, _)| runs(model)) {
         Some((_, Some(why))) => by_leader(&why),
         Some((_, None)) => Reason::NoLeader,
-        None if models.iter().all(|known| known.running_job.is_none()) => Reason::NoJob,
+        None if chosen.is_empty() => Reason::NoJob,
         None => Reason::Other,
     }
 }
 
 fn by_leader(why: &WaitReason) -> Reason {
     match why {
-        WaitReason::NoJob | WaitReason::Supervised | WaitReason::TasksOfCallers | WaitReason::TasksOfJob { .. } => {
-            Reason::NoJob
-        }
+        WaitReason::NoJob
+        | WaitReason::OfScript
+        | WaitReason::Supervised
+        | WaitReason::TasksOfCallers
+        | WaitReason::TasksOfJob { .. } => Reason::NoJob,
         WaitReason::QuotaFull { .. } | WaitReason::EvaluationFull | WaitReason::StrangerFull { .. } => {
             Reason::QuotaFull
         }
@@ -344,7 +353,7 @@ fn models(node: &Node) -> Vec<DetectedWait> {
     let core = &node.core;
     let known = core.models().list();
     let (mut found, mut led) = (Vec::new(), Vec::new());
-    for model in known.iter().map(|known| &known.model) {
+    for announced @ ModelAnnouncement { model, .. } in &known {
         let groups = core.groups();
         let (Some(view), Some(state)) = (groups.leadership(model), groups.state(model)) else { continue };
         let (view, message) = (view.get(), |message: &str| of_model(known.len(), model, message));
@@ -356,7 +365,7 @@ fn models(node: &Node) -> Vec<DetectedWait> {
         let lack = if state.borrow().running_job().is_none() {
             Some(Reason::NoJob)
         } else {
-            leader.blocker().map(Reason::from)
+            leader.blocker().map(|lack| reason_for(lack, announced))
         };
         let activity = leader.activity();
         let sentence = |quotes| message(if quotes == Quotes::Shown { &activity.doing } else { &activity.redacted });
@@ -374,11 +383,18 @@ fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Dete
     let message = match lack {
         Blocker::Trainer => "the job's trainer is not ready",
         Blocker::SoundAgents => "agents fail one episode after the other",
+        Blocker::Clients if announced.agents == JobAgents::OfScript => {
+            "no script asks for the job's episodes, and clients' own agents do not run a script's job"
+        }
         Blocker::Clients => "no client asks for the job's episodes",
         Blocker::Judges => "a judge of the job gives no scores",
     };
     let message = format!("{message}, reports {}, which leads {}", leader.short(), announced.model);
-    Some(DetectedWait { is_heard: true, ..DetectedWait::new(lack.into(), &announced.model, message) })
+    Some(DetectedWait { is_heard: true, ..DetectedWait::new(reason_for(lack, announced), &announced.model, message) })
+}
+
+fn reason_for(lack: Blocker, announced: &ModelAnnouncement) -> Reason {
+    if lack == Blocker::Clients && announced.agents == JobAgents::OfScript { Reason::NoScript } else { lack.into() }
 }
 
 /// What is said of one of `models` models: a message about the only one need not name it.

@@ -1,5 +1,6 @@
 //! From the keys of a job file to a submission, with the task sets that they name.
 
+use super::resuming::evaluate_held_out;
 use super::transcripts::{self, TranscriptsChoice};
 use super::{JobFile, SamplingTable, ScheduleTable, StrangersChoice, TasksChoice};
 use crate::error::SourceError;
@@ -9,7 +10,7 @@ use crate::task_file::{LineCheck, Sink, TaskFile, task_id};
 use crate::task_source::TaskSource;
 use crate::task_source::dataset::{HELDOUT, TRAIN};
 use anyhow::{Context, bail, ensure};
-use starling_api::types::jobs::{ModelOrigin, Submission, WarmStart};
+use starling_api::types::jobs::{ResumeRequest, Submission, WarmStart};
 use starling_protocol::algorithm::AlgorithmSpec;
 use starling_protocol::job::{JobSpec, Sampling, Schedule, ScheduleShape, SetSettings, TaskSetSpec, TrainerSpec};
 use starling_protocol::judge::Judging;
@@ -65,6 +66,8 @@ impl SetReader<'_, '_> {
         (train, heldout): (&TaskSource, Option<&TaskSource>),
         id_of: LineCheck,
     ) -> anyhow::Result<(TaskSetSpec, String)> {
+        // A job without steps has no other use for its tasks.
+        let heldout = heldout.or((!self.has_steps).then_some(train));
         let is_one_source = heldout == Some(train);
         let in_field = |key: &str, error| SourceError { field: format!("{table}.{key}"), error };
         let heldout = match heldout {
@@ -112,11 +115,14 @@ impl JobFile {
     pub async fn read_tasks(self, base: &Path, upload: Option<&mut Sink<'_>>) -> anyhow::Result<ReadJob> {
         let mut spec = self.without_tasks()?;
         let pool_staleness_max = self.pool_staleness_max();
-        let mut reader = SetReader { base, upload, has_steps: self.steps > 0, files: Vec::new(), counts: Vec::new() };
+        let mut reader =
+            SetReader { base, upload, has_steps: self.steps > 0 || self.resume, files: Vec::new(), counts: Vec::new() };
         let mut first_task = None;
         for t in match (&self.tasks, &self.transcripts) {
             (Some(TasksChoice::Sets(sets)), _) => sets.as_slice(),
-            (None, None) => bail!("missing field `tasks`: expected `tasks`, `transcripts` or both"),
+            (None, None) if !self.resume && self.steps > 0 => {
+                bail!("missing field `tasks`: expected `tasks`, `transcripts` or both")
+            }
             _ => &[],
         } {
             let table = format!("tasks[{}]", spec.tasks.len());
@@ -155,22 +161,30 @@ impl JobFile {
                 has_rate |= t.learning_rate.is_some();
             }
         }
-        // Only the node knows the settings of the job that is resumed.
-        if !self.resume {
+        evaluate_held_out(&mut spec, &self.named);
+        // Only the node knows the settings of the job that is resumed, or whose version is evaluated.
+        let evaluates = !self.resume && self.steps == 0;
+        if !self.resume && !evaluates {
             spec.validate()?;
         }
         let (model, model_on_hub) = self.model.locate(base, "model")?;
         let teacher = self.teacher.map(|teacher| teacher.0.model.locate(base, "teacher.model"));
         let (teacher, teacher_on_hub) = teacher.transpose()?.unzip();
         let submission = Submission {
-            only_existing: model.from == Some(ModelOrigin::Mesh),
             chooses_learning_rate: !has_rate && spec.steps > 0,
             chooses_lora_targets: self.trainer.lora.as_ref().is_some_and(|lora| lora.targets.is_none()),
             pool_staleness_max,
             model_parts: model_on_hub.named(&model),
             teacher_parts: teacher_on_hub.iter().zip(&teacher).flat_map(|(hub, source)| hub.named(source)).collect(),
             check_prompts: false,
-            resume: self.resume.then_some(self.named),
+            evaluation: evaluates.then(|| self.named.clone()),
+            resume: self.resume.then(|| {
+                let mut set = self.named;
+                let steps = set.shift_remove("steps").map(|_| self.steps);
+                ResumeRequest { steps, set, ..ResumeRequest::default() }
+            }),
+            beside: false,
+            abandoned: Vec::new(),
             model,
             spec,
             files: reader.files,
@@ -283,6 +297,9 @@ impl JobFile {
             resumes: None,
             keep_every: self.keep_every,
             submitted_by: None,
+            start: None,
+            origin: None,
+            clients: Some(self.clients.unwrap_or_default()),
         })
     }
 }

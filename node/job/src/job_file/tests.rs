@@ -256,6 +256,11 @@ fn naming_the_default_of_any_key_gives_the_same_job() {
         if default.0.supervised {
             keys["algorithm"].take();
         }
+        // A job that asks for one time of evaluation gets only that one.
+        if default.0.evaluate.at_start && default.0.evaluate.at_end {
+            keys["evaluate"]["at_start"].take();
+            keys["evaluate"]["at_end"].take();
+        }
         let assignments = leaves("", &keys);
         assert!(assignments.len() > 30, "{assignments:?}");
         for assignment in assignments.into_iter().filter(|it| !it.starts_with("trainer.former_versions")) {
@@ -313,13 +318,14 @@ fn a_job_says_where_its_model_has_to_come_from() {
         let text = format!("name='a'\nsteps=1\nmodel={{name='m'{model}}}\ntasks='callers'");
         block_on(JobFile::parse(&text)?.into_submission(Path::new(".")))
     };
-    for (model, from, only_existing) in [
-        ("", None, false),
-        (",from='mesh'", Some(ModelOrigin::Mesh), true),
-        (",from='embedded'", Some(ModelOrigin::Embedded), false),
+    for (model, from) in [
+        ("", None),
+        (",from='mesh'", Some(ModelOrigin::Mesh)),
+        (",version='best'", Some(ModelOrigin::Mesh)),
+        (",from='embedded'", Some(ModelOrigin::Embedded)),
     ] {
         let got = submission(model).unwrap();
-        assert_eq!((got.model.from, got.only_existing), (from, only_existing), "{model}");
+        assert_eq!(got.model.from, from, "{model}");
     }
     for (model, wanted) in [(",from='hub'", "expected `mesh` or `embedded`"), (",path='.',from='mesh'", "model.from")] {
         let error = submission(model).unwrap_err().to_string();
@@ -343,7 +349,9 @@ fn an_evaluation_has_episodes_unless_none_are_typed() {
         ("every=1,samples=7", (7, 0)),
         ("at_start=true,greedy=5", (0, 5)),
         ("at_start=true,greedy=5,samples=7", (7, 5)),
-        ("", (0, 0)),
+        ("", (EVALUATED, 0)),
+        ("at_start=false", (EVALUATED, 0)),
+        ("at_start=false,at_end=false", (0, 0)),
     ] {
         assert_eq!(evaluation(typed).unwrap(), wanted, "{typed}");
     }

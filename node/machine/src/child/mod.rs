@@ -28,6 +28,21 @@ const POLL: Duration = Duration::from_millis(10);
 /// Standard input, output and error of a child.
 pub type Pipes = (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>);
 
+/// The bytes in a child's standard input that it has not read; `None` where the system does not tell the writer.
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+#[must_use]
+pub fn unread_bytes(input: &tokio::process::ChildStdin) -> Option<usize> {
+    cfg_select! {
+        target_os = "linux" => {
+            let mut unread: libc::c_int = 0;
+            // SAFETY: the descriptor is open, and FIONREAD writes one `c_int`.
+            let status = unsafe { libc::ioctl(std::os::fd::AsRawFd::as_raw_fd(input), libc::FIONREAD, &raw mut unread) };
+            usize::try_from(unread).ok().filter(|_| status == 0)
+        }
+        _ => None,
+    }
+}
+
 /// Limits of each process. They need [`Capability::FileLimits`](crate::Capability::FileLimits).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct FileLimits {

@@ -2,11 +2,11 @@
 
 use anyhow::{Context, anyhow, bail, ensure};
 use starling_api::BadInput;
-use starling_api::client::AdminClient;
+use starling_api::client::{AdminClient, NotFound};
 use starling_api::routes;
 use starling_api::terminal::plain;
 use starling_api::types::jobs::{Job, JobEntry, JobList, JobsQuery};
-use starling_protocol::JobId;
+use starling_protocol::{JobId, ModelName};
 use std::time::{Duration, Instant};
 
 /// A job submitted at another server is in this server's log after a heartbeat.
@@ -16,17 +16,22 @@ const TOLD_WITHIN: Duration = Duration::from_secs(60);
 /// Pause between two requests meanwhile.
 const LOOK_AGAIN: Duration = Duration::from_millis(200);
 
-/// A job as the node lists it.
-pub(super) async fn one_job(client: &AdminClient, id: JobId) -> anyhow::Result<JobEntry> {
-    let (jobs, found) = soon(client, |list| list.jobs.iter().find(|job| job.id() == Some(id)).cloned()).await?;
-    found.ok_or_else(|| unknown(&jobs, &id.to_string()))
+/// The job that `text` means, as the node lists it. Only the node resolves names.
+async fn named(client: &AdminClient, text: &str, model: Option<&ModelName>) -> anyhow::Result<JobEntry> {
+    let query = JobsQuery { named: Some(text.into()), model: model.cloned(), ..JobsQuery::default() };
+    client.call(routes::JOBS, &query).await?.jobs.pop().context("the node lists no such job")
+}
+
+/// A job as the node lists it. With its `model`, the node need not look at other jobs.
+pub(super) async fn one_job(client: &AdminClient, id: JobId, model: Option<&ModelName>) -> anyhow::Result<JobEntry> {
+    named(client, &id.to_string(), model).await
 }
 
 /// A job with its progress, which the model's leader tells if the node is not in the model's group.
-pub(super) async fn whole_job(client: &AdminClient, id: JobId) -> anyhow::Result<Job> {
+pub(crate) async fn whole_job(client: &AdminClient, id: JobId, model: Option<&ModelName>) -> anyhow::Result<Job> {
     let begun = Instant::now();
     loop {
-        let why = match one_job(client, id).await? {
+        let why = match one_job(client, id, model).await? {
             JobEntry::Known(job) => return Ok(job),
             unavailable @ JobEntry::Unavailable(_) => silent(&[unavailable]),
         };
@@ -36,10 +41,6 @@ pub(super) async fn whole_job(client: &AdminClient, id: JobId) -> anyhow::Result
         }
         tokio::time::sleep(LOOK_AGAIN).await;
     }
-}
-
-fn unknown(jobs: &JobList, text: &str) -> anyhow::Error {
-    anyhow!("job {text} is not known to this node; `starling job list` shows those that are{}", silent(&jobs.jobs))
 }
 
 /// Why jobs may be missing among `jobs`; empty if the leaders of all models tell theirs.
@@ -53,20 +54,16 @@ fn silent(jobs: &[JobEntry]) -> String {
     why.unwrap_or_default()
 }
 
-/// The job that `text` means: its id, its name, or the beginning of its id. Of several jobs with that name it is the
-/// running one, or the one that runs next, else the newest.
+/// The id of the job that `text` means: its name, its id, or the beginning of its id.
 ///
 /// # Errors
-/// [`BadInput`] when there is none or more than one, or when the node cannot be asked.
+/// [`BadInput`] when there is none or more than one. Also when the node cannot be asked.
 pub async fn meant(client: &AdminClient, text: &str) -> anyhow::Result<JobId> {
-    if let Ok(id) = text.parse() {
-        return Ok(id);
-    }
-    let (jobs, found) = soon(client, |jobs| pick(jobs, text).transpose()).await?;
-    match found {
-        Some(found) => found.map_err(BadInput::wrap),
-        None => Err(BadInput::wrap(unknown(&jobs, text))),
-    }
+    let entry = named(client, text, None).await;
+    entry
+        .map_err(|error| if error.is::<NotFound>() { BadInput::wrap(error) } else { error })?
+        .id()
+        .context("the node lists no such job")
 }
 
 /// The job to watch when none is named: the only one that runs.
@@ -74,10 +71,14 @@ pub async fn meant(client: &AdminClient, text: &str) -> anyhow::Result<JobId> {
 /// # Errors
 /// [`BadInput`] with the command to type when no job runs, or several do.
 pub(super) async fn running(client: &AdminClient) -> anyhow::Result<JobId> {
-    let (jobs, found) = soon(client, |jobs| only_running(jobs).ok()).await?;
-    match found {
-        Some(job) => Ok(job),
-        None => refused(&jobs),
+    let begun = Instant::now();
+    loop {
+        let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
+        match only_running(&jobs) {
+            Ok(job) => return Ok(job),
+            Err(_) if begun.elapsed() > SUBMITTED_WITHIN => return refused(&jobs),
+            Err(_) => tokio::time::sleep(LOOK_AGAIN).await,
+        }
     }
 }
 
@@ -102,23 +103,6 @@ fn refused(jobs: &JobList) -> anyhow::Result<JobId> {
     only_running(jobs).map_err(|why| BadInput::wrap(anyhow!("{why}{submit}{elsewhere}")))
 }
 
-/// The jobs, and what `choose` finds among them; one that was submitted a moment ago may need another to be known here.
-/// The jobs of dropped models come last, since a new job may have the name of one.
-async fn soon<T>(client: &AdminClient, choose: impl Fn(&JobList) -> Option<T>) -> anyhow::Result<(JobList, Option<T>)> {
-    let begun = Instant::now();
-    loop {
-        let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
-        let found = choose(&jobs);
-        if found.is_some() {
-            return Ok((jobs, found));
-        }
-        if begun.elapsed() > SUBMITTED_WITHIN {
-            return Ok((jobs, choose(&client.call(routes::JOBS, JobsQuery::WITH_DROPPED).await?)));
-        }
-        tokio::time::sleep(LOOK_AGAIN).await;
-    }
-}
-
 /// A word that names a job on a command line: its name, if a shell takes that as one word, else its id.
 pub(super) fn typed(job: &Job) -> String {
     let is_word = |name: &&str| {
@@ -130,10 +114,8 @@ pub(super) fn typed(job: &Job) -> String {
 
 /// The reason for the wait of a job whose model another job trains.
 pub(super) async fn behind(client: &AdminClient, job: &Job) -> anyhow::Result<Option<String>> {
-    if job.steps != 0 {
-        return Ok(None);
-    }
-    let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
+    let jobs =
+        client.call(routes::JOBS, &JobsQuery { progress_of: Some(job.model.clone()), ..JobsQuery::default() }).await?;
     let mut running = jobs.running().into_iter().filter_map(JobEntry::known);
     let first = running.find(|other| other.model == job.model && other.job != job.job);
     Ok(first.map(|Job { name, steps, of, .. }| {
@@ -143,7 +125,7 @@ pub(super) async fn behind(client: &AdminClient, job: &Job) -> anyhow::Result<Op
 
 /// The newest job that is over; one that trained goes before evaluations, which have no step to show.
 fn newest_ended(jobs: &JobList) -> Option<&Job> {
-    jobs.known().filter(|job| job.end.is_some()).max_by_key(|job| (job.of != 0, job.submitted))
+    jobs.known().filter(|job| job.end.is_some()).max_by_key(|job| (job.of != 0, job.resumed))
 }
 
 fn only_running(jobs: &JobList) -> anyhow::Result<JobId> {
@@ -178,24 +160,6 @@ fn only_running(jobs: &JobList) -> anyhow::Result<JobId> {
     )
 }
 
-fn pick(jobs: &JobList, text: &str) -> anyhow::Result<Option<JobId>> {
-    let named = || jobs.known().filter(|job| job.name == text);
-    // Jobs of a model run one after another.
-    let under_way = named().filter(|job| job.end.is_none()).min_by_key(|job| job.submitted);
-    if let Some(job) = under_way.or_else(|| named().max_by_key(|job| job.submitted)) {
-        return Ok(Some(job.job));
-    }
-    let mut begin_so =
-        jobs.jobs.iter().filter_map(JobEntry::id).filter(|id| !text.is_empty() && id.to_string().starts_with(text));
-    match (begin_so.next(), begin_so.next()) {
-        (Some(id), None) => Ok(Some(id)),
-        (Some(one), Some(other)) => {
-            bail!("job {text}: expected the beginning of one id, got that of {one} and {other}")
-        }
-        (None, _) => Ok(None),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -204,31 +168,11 @@ mod tests {
     use starling_protocol::control::JobEnd;
     use starling_protocol::{PolicyVersion, Timestamp};
 
-    #[test]
-    fn a_job_is_meant_by_name_or_by_the_beginning_of_its_id() {
-        let id = |c: &str| c.repeat(16);
-        let over = Some(JobEnd::Finished);
-        let jobs = list(&[
-            job(0xab, "sums", "m", 1, over.clone()),
-            job(0xac, "sums", "m", 3, over.clone()),
-            job(0xcd, "words", "m", 2, over.clone()),
-            job(0xe1, "twice", "m", 4, None),
-            job(0xe2, "twice", "m", 5, None),
-            job(0xe3, "twice", "m", 6, over.clone()),
-        ]);
-        let cases = [("sums", id("ac")), ("words", id("cd")), ("ab", id("ab")), ("c", id("cd")), ("twice", id("e1"))];
-        for (text, expected) in cases {
-            assert_eq!(pick(&jobs, text).unwrap().unwrap().to_string(), expected, "{text}");
-        }
-        let error = pick(&jobs, "a").unwrap_err().to_string();
-        assert!(error.contains("got that of abab"), "{error}");
-        assert!(pick(&jobs, "").unwrap().is_none() && pick(&jobs, "Sums").unwrap().is_none());
-    }
-
     fn job(id: u8, name: &str, model: &str, submitted: u64, end: Option<JobEnd>) -> JobEntry {
         JobEntry::Known(Job {
             model: model.parse().unwrap(),
             submitted: Timestamp(submitted),
+            resumed: Timestamp(submitted),
             end,
             failure: None,
             ..examples::job(id, name)

@@ -14,8 +14,8 @@ use starling_job::model_source::PendingWeights;
 /// # Errors
 /// [`BadInput`] for a name that the Hub does not give out, or the node's refusal.
 pub(super) async fn download_models(client: &AdminClient, job: &mut ReadJob, show_check: bool) -> anyhow::Result<()> {
-    let pending = download_small_files(client, job).await?;
-    if pending.is_none() && !show_check {
+    let mut pending = download_small_files(client, job, false).await?;
+    if pending.is_none() && !show_check && job.model_on_hub.is_empty() && job.teacher_on_hub.is_empty() {
         return Ok(());
     }
     let checked = client.call_long(routes::CHECK_JOB, &job.submission, || "it checks the job's models".into()).await?;
@@ -24,20 +24,26 @@ pub(super) async fn download_models(client: &AdminClient, job: &mut ReadJob, sho
     } else if let Fit::TooLarge { shortage, .. } = &checked.fit {
         eprintln!("warning: this server cannot train the job: {}", plain(&shortage.text));
     }
+    if checked.imports_again {
+        pending.take().unwrap_or_default().download().await?;
+        pending = download_small_files(client, job, true).await?;
+    }
     pending.unwrap_or_default().download().await
 }
 
-/// Downloads all but the models' weights. `None` if nothing is needed of the Hub.
+/// Downloads all but the models' weights. `None` if nothing is needed of the Hub, as for a model that the mesh has,
+/// unless it is imported `again`.
 pub(super) async fn download_small_files(
     client: &AdminClient,
     job: &mut ReadJob,
+    again: bool,
 ) -> anyhow::Result<Option<PendingWeights>> {
     let (mut pending, mut is_needed) = (PendingWeights::default(), false);
     let model = ("model", &mut job.model_on_hub, Some(&mut job.submission.model));
     for (field, parts, source) in [model, ("teacher.model", &mut job.teacher_on_hub, job.submission.teacher.as_mut())] {
         let Some(source) = source.filter(|_| !parts.is_empty()) else { continue };
         let known = client.call(routes::MODEL.at(&source.name), &ModelQuery { at_leader: false }).await?;
-        if known.local.version.is_none() {
+        if again || known.dropped || known.local.version.is_none() {
             let described = std::mem::take(parts).describe(source, &mut pending).await;
             described.map_err(|error| BadInput::wrap(error.context(field)))?;
             is_needed = true;

@@ -8,14 +8,15 @@ use super::scores::scores;
 use super::submit::SUBMITTING;
 use super::upload::uploading;
 use crate::commands::model::ModelVersion;
-use anyhow::{Context, bail};
+use anyhow::{Context, bail, ensure};
+use serde_json::{Value, json};
+use starling_api::BadInput;
 use starling_api::client::AdminClient;
 use starling_api::print;
 use starling_api::routes;
 use starling_api::terminal::Terminal;
 use starling_api::types::jobs::Submission;
-use starling_api::types::models::ModelChange;
-use starling_job::job_file::JobFile;
+use starling_job::job_file::{JobFile, changes_of};
 use starling_job::task_source::TaskSource;
 use starling_protocol::control::EvaluationCompleted;
 use starling_protocol::{JobId, ModelName};
@@ -24,62 +25,63 @@ use std::path::{Path, PathBuf};
 /// What `job evaluate` is to find out.
 #[derive(Debug, clap::Args)]
 pub struct Evaluation {
-    /// The tasks: a JSON lines, CSV or Parquet file, or a Hugging Face dataset by its directory or name.
-    tasks: PathBuf,
-    /// The model to evaluate. An earlier version, such as NAME@best, is served as a copy while it is evaluated.
+    /// The tasks: a JSON lines, CSV or Parquet file, or a Hugging Face dataset by its directory or name. Default: the
+    /// held-out tasks of the job that trained the version.
+    tasks: Option<PathBuf>,
+    /// The model or job to evaluate, perhaps with a version such as NAME@best.
     #[arg(long, value_name = "NAME[@VERSION]")]
     model: ModelVersion,
-    /// The number of sampled episodes, distributed round-robin over the tasks [default: 256, without --greedy].
+    /// The number of sampled episodes, distributed round-robin over the tasks [default: as in the job, or 256].
     #[arg(long)]
     samples: Option<u32>,
-    /// The number of greedy episodes, at temperature 0 [default: none].
+    /// The number of greedy episodes, at temperature 0 [default: as in the job, without --samples].
     #[arg(long)]
     greedy: Option<u32>,
     /// The minimum reward that counts as a pass for pass@k.
-    #[arg(long, default_value_t = 1.0)]
-    pass_reward: f32,
-    /// The most turns of an episode, as `episode.max_turns` in a job file [default: no limit].
+    #[arg(long)]
+    pass_reward: Option<f32>,
+    /// The most turns of an episode, as `episode.max_turns` in a job file.
     #[arg(long)]
     max_turns: Option<u32>,
-    /// The most sampled tokens of an episode, as `episode.max_tokens` in a job file [default: no limit].
+    /// The most sampled tokens of an episode, as `episode.max_tokens` in a job file.
     #[arg(long)]
     max_episode_tokens: Option<u32>,
-    /// The reward of an episode that reaches a limit and gets none from its agent [default: the lowest reward, at most 0].
+    /// The reward of an episode that reaches a limit and gets none from its agent.
     #[arg(long, allow_negative_numbers = true)]
     limit_reward: Option<f32>,
+    /// Change another key of the job file, such as sampling.max_tokens=400. It can be repeated.
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
 }
 
-/// `job evaluate`: submits a job without steps and waits for its scores. The version stays while it runs: jobs of a
-/// model run one after another.
+/// `job evaluate`: submits a job without steps and waits for its scores.
 ///
 /// # Errors
 /// [`starling_api::BadInput`] for the tasks, or the node's refusal.
 pub async fn evaluate(client: &AdminClient, asked: Evaluation, json: bool) -> anyhow::Result<()> {
-    let Evaluation { tasks, model: ModelVersion { model, version }, samples, greedy, pass_reward, .. } = asked;
-    // The name of a dropped model stays taken.
-    let copy = |_| format!("evaluation-{}", starling_api::wall_clock().0).parse();
-    let copy: Option<ModelName> = version.as_ref().map(copy).transpose()?;
-    let source = TaskSource::Path { path: tasks, subset: None, split: None };
-    let mut file = JobFile::evaluation(copy.clone().unwrap_or(model.clone()), source, samples, greedy, pass_reward);
-    file.episode.max_turns = asked.max_turns;
-    file.episode.max_tokens = asked.max_episode_tokens;
-    file.episode.limit_reward = asked.limit_reward;
+    let mut keys = Value::from(changes_of(&asked.set).map_err(BadInput::wrap)?);
+    keys["model"] = json!({ "name": asked.model.model, "version": asked.model.version, "from": "mesh" });
+    keys["name"] = "evaluation".into();
+    let options = [
+        ("evaluate", "samples", json!(asked.samples)),
+        ("evaluate", "greedy", json!(asked.greedy)),
+        ("evaluate", "pass_reward", json!(asked.pass_reward)),
+        ("episode", "max_turns", json!(asked.max_turns)),
+        ("episode", "max_tokens", json!(asked.max_episode_tokens)),
+        ("episode", "limit_reward", json!(asked.limit_reward)),
+    ];
+    for (table, key, value) in options.into_iter().filter(|(.., value)| !value.is_null()) {
+        ensure!(
+            keys[table].is_null() || keys[table].is_object(),
+            "--set: expected a table as {table}, got {}",
+            keys[table]
+        );
+        keys[table][key] = value;
+    }
+    let source = asked.tasks.map(|path| TaskSource::Path { path, subset: None, split: None });
+    let file = JobFile::evaluation(keys, source).map_err(BadInput::wrap)?;
     let read = uploading(client, async |upload| file.read_tasks(Path::new("."), Some(upload)).await);
-    let submission = read.await?.submission;
-    let evaluation = match copy {
-        None => run(client, &submission).await?,
-        Some(copy) => {
-            let change = ModelChange::Copy { version, name: copy.clone() };
-            let copied = client.call_long(routes::CHANGE_MODEL.at(&model), &change, || "it copies the version".into());
-            let version = copied.await?.version.unwrap_or_default();
-            let evaluation = run(client, &submission).await;
-            let dropped = client.call(routes::CHANGE_MODEL.at(&copy), &ModelChange::Drop).await;
-            if let Err(error) = dropped {
-                tracing::warn!("the copy is left, until `starling model drop {copy}`: {error:#}");
-            }
-            EvaluationCompleted { version, ..evaluation? }
-        }
-    };
+    let evaluation = run(client, &read.await?.submission).await?;
     print(json, &evaluation, || scores(&evaluation))
 }
 
@@ -99,7 +101,7 @@ async fn run(client: &AdminClient, submission: &Submission) -> anyhow::Result<Ev
 async fn evaluated(client: &AdminClient, id: JobId, model: &ModelName) -> anyhow::Result<EvaluationCompleted> {
     let mut pause = Pause::new(Terminal::of_stderr());
     loop {
-        let job = one_job(client, id).await?;
+        let job = one_job(client, id, Some(model)).await?;
         let mut queued = None;
         if let Some(job) = job.known() {
             if let Some(end) = &job.end {

@@ -11,11 +11,11 @@ use clap::Args;
 use file::Export;
 use serde_json::json;
 use starling_api::client::AdminClient;
-use starling_api::points::{Point, seconds, step_of};
+use starling_api::points::{Point, seconds};
+use starling_api::print;
+use starling_api::step_follower::StepFollower;
 use starling_api::terminal::plain;
-use starling_api::types::jobs::{Job, StepsQuery};
-use starling_api::{print, routes};
-use starling_protocol::PolicyVersion;
+use starling_api::types::jobs::Job;
 use starling_protocol::words::count;
 use std::path::PathBuf;
 
@@ -38,45 +38,24 @@ pub struct ExportArgs {
 /// The part of a job's course that was written.
 #[derive(Debug, Default)]
 struct Written {
-    /// The commit time of each step.
-    times: Vec<f64>,
-    /// The version of the last step.
-    newest: Option<PolicyVersion>,
+    follower: StepFollower,
     evaluations: usize,
 }
 
 impl Written {
-    /// What is new of `job`: its steps, and each evaluation whose step is there.
+    /// What is new of `job`: its steps and evaluations.
     async fn news(&mut self, client: &AdminClient, job: &Job) -> anyhow::Result<Vec<Point>> {
-        let mut new = Vec::new();
-        // The list of a long job's steps is long, so it is fetched only if there are new ones.
-        if job.steps != self.times.len() as u64 {
-            let list = client.call(routes::STEPS.at(&job.model), &StepsQuery::after(self.newest)).await?;
-            for step in list.steps.iter().filter(|step| step.job == job.job) {
-                let point = Point::of_step(self.times.len() as u64 + 1, step, job.has_kl_penalty);
-                self.times.push(point.time);
-                self.newest = Some(step.version);
-                new.push(point);
-            }
-        }
+        let steps = self.follower.update(client, job).await?;
+        let mut new: Vec<_> = steps.iter().map(|step| Point::of_step(step, job.has_kl_penalty)).collect();
+        // A branch that has ended takes its evaluations along.
+        self.evaluations = self.evaluations.min(job.evaluations.len());
         for evaluation in job.evaluations.iter().skip(self.evaluations) {
-            let step = step_of(evaluation, self.times.len() as u64);
-            let Some(time) = self.time_of(step, job) else { break };
+            let step = self.follower.steps().iter().take_while(|step| step.step <= evaluation.step).last();
             self.evaluations += 1;
-            new.push(Point::of_evaluation(evaluation, step, time));
+            new.push(Point::of_evaluation(evaluation, seconds(step.map_or(job.submitted, |step| step.at))));
         }
         new.sort_by_key(|point| point.step);
-        let steps_before = job.resumes.as_ref().map_or(0, |resumed| resumed.steps);
-        new.iter_mut().for_each(|point| point.step += steps_before);
         Ok(new)
-    }
-
-    /// The time of a step, or of the job's submission; `None` if the step is not there yet.
-    fn time_of(&self, step: u64, job: &Job) -> Option<f64> {
-        match usize::try_from(step).ok()?.checked_sub(1) {
-            None => Some(seconds(job.submitted)),
-            Some(at) => self.times.get(at).copied(),
-        }
     }
 }
 
@@ -89,7 +68,7 @@ pub async fn export(client: &AdminClient, args: &ExportArgs, json: bool) -> anyh
         Some(text) => meant(client, text).await?,
         None => running_or_newest(client).await?,
     };
-    let mut job = whole_job(client, id).await?;
+    let mut job = whole_job(client, id, None).await?;
     let mut written = Written::default();
     let first = written.news(client, &job).await?;
     let mut export = Export::create(args.format, &args.out, id, &first)?;
@@ -98,10 +77,10 @@ pub async fn export(client: &AdminClient, args: &ExportArgs, json: bool) -> anyh
     }
     while args.follow && job.end.is_none() {
         tokio::time::sleep(LOOK_EVERY).await;
-        job = whole_job(client, id).await?;
+        job = whole_job(client, id, Some(&job.model)).await?;
         export.add(&written.news(client, &job).await?)?;
     }
-    let (name, steps) = (&job.name, written.times.len());
+    let (name, steps) = (&job.name, written.follower.steps().len());
     let facts = json!({ "job": id, "name": name, "steps": steps, "out": export.path() });
     print(json, &facts, || {
         let message = format!("{} has {} of job {}", export.path().display(), count(steps, "step"), plain(name));

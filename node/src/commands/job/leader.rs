@@ -64,7 +64,12 @@ pub(super) mod tests {
             wait: wait.map(str::to_owned),
             ..ModelStatus::default()
         };
-        ModelDetails { local: ModelView::new("m".parse().unwrap(), status), at_leader: None, at_leader_error: None }
+        ModelDetails {
+            local: ModelView::new("m".parse().unwrap(), status),
+            at_leader: None,
+            at_leader_error: None,
+            dropped: false,
+        }
     }
 
     #[test]

@@ -19,12 +19,12 @@ mod watch;
 pub use choice::meant;
 pub use evaluate::{Evaluation, evaluate};
 pub use export::{ExportArgs, export};
-pub use list::{list, stop};
+pub use list::{delete, list, stop};
 pub use preview::{PreviewArgs, preview};
 pub use report::report;
 pub use resume::{ResumeArgs, resume};
 pub use rows::rows;
-pub use submit::submit;
+pub use submit::{SubmitArgs, submit};
 pub use watch::watch;
 
 use std::time::Duration;

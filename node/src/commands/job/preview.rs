@@ -50,7 +50,7 @@ fn read_tools(file: &Path) -> anyhow::Result<Vec<serde_json::Value>> {
 pub async fn preview(client: &AdminClient, args: &PreviewArgs, json: bool) -> anyhow::Result<()> {
     let tools = args.tools.as_deref().map(read_tools).transpose().map_err(starling_api::BadInput::wrap)?;
     let mut job = read(client, &args.file, args.check_prompts).await?;
-    download_small_files(client, &mut job).await?;
+    download_small_files(client, &mut job, false).await?;
     let request = PreviewRequest { submission: job.submission, rows: args.rows, tools: tools.unwrap_or_default() };
     let preview = client.call_long(routes::PREVIEW_JOB, &request, || "it tokenizes the rows".into()).await?;
     let out = if json { Terminal::default() } else { Terminal::of_stdout() };

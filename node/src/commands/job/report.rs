@@ -8,9 +8,8 @@ use crate::report::{Note, Page, Tone, term_marks};
 use serde::Serialize;
 use starling_api::client::AdminClient;
 use starling_api::print;
-use starling_api::routes;
+use starling_api::step_follower::StepFollower;
 use starling_api::terminal::plain;
-use starling_api::types::jobs::StepsQuery;
 use starling_api::types::models::{ModelDetails, SetAsideVersion};
 use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::ledger::Bottleneck;
@@ -58,12 +57,12 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         Some(text) => meant(client, text).await?,
         None => running_or_newest(client).await?,
     };
-    let job = whole_job(client, id).await?;
+    let job = whole_job(client, id, None).await?;
     let (name, model) = (job.name.as_str(), &job.model);
-    let steps = client.call(routes::STEPS.at(model), &StepsQuery::default()).await?.steps;
+    let steps = StepFollower::default().update(client, &job).await?.to_vec();
     let status = details(client, model).await?;
     let history = JobHistory::read(&job, &steps);
-    let steps_missing = job.steps.saturating_sub(history.last());
+    let steps_missing = (job.steps - job.first_step).saturating_sub(steps.len() as u64);
     let leader = status.ledger().filter(|_| job.end.is_none());
     let dir = out.unwrap_or_else(|| folder(name, id));
     let set_aside = match (&status.local.replica, &status.at_leader) {
@@ -75,7 +74,7 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         job: id,
         name,
         model: model.clone(),
-        steps_committed: history.last() + steps_missing,
+        steps_committed: job.steps,
         steps_missing,
         steps_wanted: history.of,
         end: job.end.as_ref(),
@@ -98,16 +97,13 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
     let missing = (steps_missing > 0).then(|| Note {
         tone: Tone::Look,
         head: format!("This report lacks {steps_missing} of the job's {} steps.", job.steps),
-        text: "Only servers that cannot be reached have their records. The other steps are numbered without them."
-            .into(),
+        text: "Only servers that cannot be reached have their records.".into(),
     });
     let set_aside_notes = set_aside.iter().map(|version| Note {
         tone: Tone::Look,
         head: "Weights were set aside after the model's servers had been separated.".into(),
         text: format!("The model keeps {}.", version.describe(model)),
     });
-    let mut jobs = status.local.replica.iter().flat_map(|replica| &replica.jobs);
-    let settings = jobs.find(|job| job.job == id).and_then(|job| job.settings.as_ref());
     let page = Page {
         title: name.to_owned(),
         about,
@@ -115,7 +111,7 @@ pub async fn report(client: &AdminClient, job: Option<&str>, out: Option<PathBuf
         history: &history,
         marks: term_marks(&history),
         agents: agent_names(&status),
-        formulas: settings.map_or(&[], |settings| &settings.formulas),
+        formulas: &job.formulas,
         facts: facts(&summary),
     };
     report::write("--out", &dir, &page, &summary)?;

@@ -30,9 +30,18 @@ pub(super) fn brief(evaluations: &[EvaluationCompleted]) -> String {
     newest.scores.iter().map(of_set).collect::<Vec<_>>().join("\n")
 }
 
+/// One figure for an evaluation: the mean over its sets of the sampled or else the greedy reward, or of the loss.
+pub(super) fn headline(evaluation: &EvaluationCompleted) -> String {
+    let figure =
+        |score: &EvalScore| score.loss.unwrap_or(if score.samples > 0 { score.mean } else { score.greedy_mean });
+    let mean = evaluation.scores.values().map(figure).sum::<f64>() / evaluation.scores.len() as f64;
+    let is_loss = evaluation.scores.values().any(|score| score.loss.is_some());
+    format!("{}{mean:.3}", if is_loss { "loss " } else { "" })
+}
+
 /// An evaluation as lines, one for each set.
 pub(super) fn scores(evaluation: &EvaluationCompleted) -> String {
-    let mut lines = vec![format!("version {}", evaluation.version)];
+    let mut lines = vec![format!("step {}", evaluation.step)];
     for (set, score) in &evaluation.scores {
         let mut figures = Vec::new();
         if score.samples > 0 {

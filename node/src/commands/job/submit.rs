@@ -10,11 +10,38 @@ use starling_api::types::jobs::SubmitReport;
 use starling_job::error::JobFileError;
 use starling_job::job_file::{ReadJob, read_job};
 use starling_job::task_counts::TaskCount;
-use std::path::Path;
+use starling_protocol::JobId;
+use std::path::{Path, PathBuf};
 
 /// The reason for a long submission.
 pub(super) const SUBMITTING: &str =
     "it reads the job's model, checks and copies its tasks or transcripts, or the model's servers elect a leader";
+
+/// `job submit`.
+#[derive(Debug, clap::Args)]
+#[expect(clippy::struct_excessive_bools, reason = "they are the command's flags")]
+pub struct SubmitArgs {
+    /// The job file.
+    file: PathBuf,
+    /// Check that the model can take the `prompt` of the tasks, for agents that send it as it is.
+    #[arg(long)]
+    check_prompts: bool,
+    /// Before any weights are downloaded, write the node's check of the job to standard error, as one line of JSON.
+    #[arg(long)]
+    show_check: bool,
+    /// If the model is busy, train a copy of it now instead of waiting.
+    #[arg(long)]
+    beside: bool,
+    /// A job whose script has ended, and which is stopped if it is in the way. The Python package passes it.
+    #[arg(long, hide = true)]
+    abandoned: Vec<JobId>,
+    /// Confirms that the functions of a resumed script change. The Python package passes it.
+    #[arg(long, hide = true)]
+    change_functions: bool,
+    /// An evaluation inherits no settings. A study passes it, since its baseline must be scored as its trials are.
+    #[arg(long, hide = true)]
+    own_settings: bool,
+}
 
 /// The node's report, and what the command read.
 #[derive(Serialize)]
@@ -28,23 +55,14 @@ struct Submitted {
 ///
 /// # Errors
 /// [`starling_api::BadInput`] for the file, or the node's refusal.
-pub async fn submit(
-    client: &AdminClient,
-    file: &Path,
-    check_prompts: bool,
-    show_check: bool,
-    json: bool,
-) -> anyhow::Result<()> {
-    let mut job = read(client, file, check_prompts).await?;
-    download_models(client, &mut job, show_check).await?;
+pub async fn submit(client: &AdminClient, args: SubmitArgs, json: bool) -> anyhow::Result<()> {
+    let mut job = read(client, &args.file, args.check_prompts).await?;
+    (job.submission.beside, job.submission.abandoned) = (args.beside, args.abandoned);
+    job.submission.resume.iter_mut().for_each(|resume| resume.change_functions = args.change_functions);
+    job.submission.evaluation.take_if(|_| args.own_settings);
+    download_models(client, &mut job, args.show_check).await?;
     let ReadJob { submission, task_sets, .. } = job;
     let report = client.call_long(routes::SUBMIT_JOB, &submission, || SUBMITTING.into()).await?;
-    if submission.resume.is_some() && report.resumes.is_none() {
-        client.fetch(routes::STOP_JOB.at(&report.job)).await?;
-        anyhow::bail!(
-            "resume: the running node is older than 0.6.0 and cannot resume, so the job was stopped; restart the node"
-        );
-    }
     let submitted = Submitted { report, task_sets };
     print(json, &submitted, || {
         let sets = submitted.task_sets.iter().map(ToString::to_string);

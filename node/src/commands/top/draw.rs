@@ -101,7 +101,7 @@ fn sign(tone: Tone) -> Span<'static> {
 
 fn now(snapshot: &Snapshot) -> Vec<Line<'static>> {
     let status = &snapshot.status;
-    let verdict = overview::verdict(status, &snapshot.jobs, &snapshot.steps, snapshot.at);
+    let verdict = overview::verdict(status, &snapshot.jobs, snapshot.steps.steps(), snapshot.at);
     let mut out = vec![Line::from(vec![sign(verdict.tone), plain(&verdict.text).bold()]), Line::default()];
     let waits = overview::waits(status, snapshot.at);
     for wait in &waits {
@@ -122,7 +122,7 @@ fn now(snapshot: &Snapshot) -> Vec<Line<'static>> {
     out.push(Line::default());
     for entry in snapshot.jobs.running() {
         let steps = entry.known().map_or("its leader does not report its progress".into(), |job| {
-            let left = overview::left(job, &snapshot.steps, snapshot.at);
+            let left = overview::left(job, snapshot.steps.steps(), snapshot.at);
             let left = left.map(|left| format!(", about {} left", show_seconds(left.as_secs_f64())));
             format!("step {} of {}{}", job.steps, job.of, left.unwrap_or_default())
         });

@@ -5,12 +5,12 @@ use super::keys::{Page, View};
 use crate::report::history::JobHistory;
 use starling_api::client::AdminClient;
 use starling_api::routes;
-use starling_api::types::jobs::{JobEntry, JobList, JobsQuery, StepsQuery};
+use starling_api::step_follower::StepFollower;
+use starling_api::types::jobs::{JobEntry, JobList, JobsQuery};
 use starling_api::types::nodes::{NodeEntry, NodeList};
 use starling_api::types::status::Status;
 use starling_api::wall_clock;
 use starling_protocol::Timestamp;
-use starling_protocol::step::StepSummary;
 
 /// The answers, and the steps of the chosen job.
 #[derive(Clone, Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct Snapshot {
     pub(super) jobs: JobList,
     pub(super) nodes: NodeList,
     /// Of the chosen job, or of the running one.
-    pub(super) steps: Vec<StepSummary>,
+    pub(super) steps: StepFollower,
     /// Why the newest look failed; the answers are older then.
     pub(super) lost: Option<String>,
     /// When the node was asked.
@@ -39,8 +39,11 @@ impl Snapshot {
             Page::Jobs => snapshot.jobs(view).get(view.row).copied(),
             Page::Now | Page::Mesh => snapshot.jobs.running().first().copied(),
         };
-        if let Some(job) = chosen {
-            snapshot.steps = steps(client, job, &before.steps).await;
+        if let Some(job) = chosen.and_then(JobEntry::known) {
+            let mut steps = before.steps.clone();
+            // The steps that were read stay while no server tells the newer ones.
+            let _unknown = steps.update(client, job).await;
+            snapshot.steps = steps;
         }
         Ok(snapshot)
     }
@@ -81,21 +84,8 @@ impl Snapshot {
 
     /// The course of the job whose steps these are.
     pub(super) fn history(&self) -> JobHistory {
-        let id = self.steps.first().map(|step| step.job);
+        let id = self.steps.steps().first().map(|step| step.job);
         let job = self.jobs.known().find(|job| Some(job.job) == id);
-        job.map(|job| JobHistory::read(job, &self.steps)).unwrap_or_default()
+        job.map(|job| JobHistory::read(job, self.steps.steps())).unwrap_or_default()
     }
-}
-
-/// The steps of `job`: those `known`, and newer ones as far as the node has them or gets them from others.
-async fn steps(client: &AdminClient, job: &JobEntry, known: &[StepSummary]) -> Vec<StepSummary> {
-    let is_own = |step: &StepSummary| Some(step.job) == job.id();
-    let mut all: Vec<StepSummary> = known.iter().filter(|step| is_own(step)).cloned().collect();
-    let query = StepsQuery::after(all.last().map(|last| last.version));
-    let newer = client.call(routes::STEPS.at(job.model()), &query).await.map(|list| list.steps).unwrap_or_default();
-    let newer: Vec<StepSummary> = newer.into_iter().filter(is_own).collect();
-    // After a quorum was lost for good, training may go on from before the last steps.
-    all.retain(|step| newer.first().is_none_or(|first| step.version < first.version));
-    all.extend(newer);
-    all
 }

@@ -143,11 +143,11 @@ fn due_phase(job: &JobState) -> Option<EvalPhase> {
     let settings = &job.spec.evaluate;
     let is_between_steps = job.steps > 0 && job.steps < job.spec.steps;
     let phases = [
-        (EvalPhase::Start, settings.at_start && job.steps == 0),
-        (EvalPhase::End, settings.at_end && job.steps >= job.spec.steps),
+        (EvalPhase::Start, job.steps == 0 && job.started.map_or(settings.at_start, |start| start.evaluates)),
+        (EvalPhase::End, (settings.at_end || settings.every > 0) && job.steps > 0 && job.steps >= job.spec.steps),
         (
             EvalPhase::Step(job.steps),
-            is_between_steps && settings.every > 0 && job.steps.is_multiple_of(settings.every),
+            is_between_steps && settings.every > 0 && job.run_steps().is_multiple_of(settings.every),
         ),
     ];
     phases.into_iter().find(|(phase, is_asked)| *is_asked && job.evaluation(*phase).is_none()).map(|(phase, _)| phase)
@@ -177,7 +177,8 @@ impl Evaluation {
         let phase = due_phase(job)?;
         let settings = &job.spec.evaluate;
         let mut slots = Vec::new();
-        for (set, loaded) in tasks.all().iter().enumerate().filter(|_| !job.spec.supervised) {
+        let has_episodes = |set: &usize| !job.spec.supervised && job.spec.tasks[*set].heldout.is_some();
+        for (set, loaded) in tasks.all().iter().enumerate().filter(|(set, _)| has_episodes(set)) {
             for (is_greedy, count) in [(false, settings.samples), (true, settings.greedy)] {
                 slots.extend(evaluated_tasks(loaded.heldout.len().max(1), count).map(|index| EvalSlot {
                     task: TaskPlace { set, is_heldout: true, index },

@@ -11,7 +11,6 @@
 use crate::control::JobState;
 use crate::difficulty::{Difficulties, GroupOutcome};
 use crate::job::JobSpec;
-use crate::mix::{SetProgress, untrained, with_untrained};
 use crate::planted::{self, Bug};
 use crate::task::TaskOrder;
 use std::collections::{BTreeMap, BTreeSet};
@@ -19,30 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The seed that shuffles the job's set with this number.
 fn order_seed(spec: &JobSpec, set: usize) -> u64 {
     spec.seed.wrapping_add(set as u64)
-}
-
-/// Lets a new job continue the order of an earlier one. Each set of `job` starts at the first untrained position of the
-/// newest among the model's `jobs` that trained on the same tasks in the same order. A job that has committed a step is
-/// returned unchanged, because its steps have logged its positions, and so is one that has taken them over.
-#[must_use]
-pub fn continuing(mut job: JobState, jobs: &[JobState]) -> JobState {
-    let start = |set: usize| {
-        jobs.iter().rev().filter(|earlier| earlier.steps > 0).find_map(|earlier| {
-            let sets = &earlier.spec.tasks;
-            let same = (0..sets.len()).find(|i| {
-                sets[*i].train == job.spec.tasks[set].train
-                    && order_seed(&earlier.spec, *i) == order_seed(&job.spec, set)
-            })?;
-            let open = untrained(&earlier.sets, sets.len()).and_then(|of_sets| of_sets[same].first().copied());
-            open.or(earlier.sets.get(same).map(|progress| progress.opened))
-        })
-    };
-    if job.steps == 0 && job.sets.iter().all(|set| set.opened == 0) {
-        let count = job.spec.tasks.len();
-        let sets = (0..count).map(|set| SetProgress { opened: start(set).unwrap_or(0), ..SetProgress::default() });
-        job.sets = with_untrained(sets.collect(), &vec![BTreeSet::new(); count]);
-    }
-    job
 }
 
 /// The position that a new group takes. The fields are those of [`OpenGroup`](super::groups::OpenGroup).

@@ -16,8 +16,8 @@ use starling_protocol::rollout::{Draw, FinishReason, Receipt, Rollout, Sampled, 
 use starling_protocol::sampling::Sampling;
 use starling_protocol::timeline::HistoryRule;
 use starling_protocol::wire::{
-    Ask, FRAME_LEN_BYTES_MAX, Generate, GenerateFrame, JobAsk, LeaderReply, RolloutAnnouncement, RolloutCall,
-    RolloutReply, Service, TokenFrame,
+    AgentCode, Ask, FRAME_LEN_BYTES_MAX, Generate, GenerateFrame, JobAsk, LeaderReply, RolloutAnnouncement,
+    RolloutCall, RolloutReply, Service, TokenFrame,
 };
 use starling_protocol::{EpisodeId, GroupId, ModelName, NodeId, PolicyVersion, TaskRef, Term, Timestamp};
 use starling_storage::{Durability, rollouts};
@@ -43,6 +43,7 @@ impl Liar {
         self.recorder.record(Event::Sealed {
             node: self.node,
             rollout: sealed.id,
+            episode: rollout.episode,
             model: model.clone(),
             oldest: crate::event::oldest_version(&rollout),
             forged: true,
@@ -99,7 +100,7 @@ impl Liar {
             ahead: 0,
             block: Vec::new(),
             running: Vec::new(),
-            deployed: false,
+            code: AgentCode::Own,
             time_limit_s: None,
         };
         match self.core.ask_leader(model, Ask::Job(claim)).await {

@@ -123,6 +123,7 @@ impl Liar {
             voters,
             leader: None,
             running_job: None,
+            running_run: None,
             dropped,
             roster: 1,
             ..known

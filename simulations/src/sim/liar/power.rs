@@ -26,7 +26,8 @@ impl Liar {
             voters: vec![node],
             leader: Some((node, Term(u64::MAX))),
             version: PolicyVersion(u64::MAX),
-            running_job: known.and_then(|known| known.running_job),
+            running_job: known.as_ref().and_then(|known| known.running_job),
+            running_run: known.and_then(|known| known.running_run),
             dropped,
             roster: u64::MAX,
             trusts_strangers: true,
@@ -34,6 +35,8 @@ impl Liar {
             volunteers: None,
             quiet: false,
             log_len: 0,
+            agents: Default::default(),
+            fork_of: None,
             blocker: None,
         };
         self.core.transport().publish(Topic::Models, encode(&Gossip::Model(announcement)));

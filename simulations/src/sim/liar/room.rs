@@ -10,8 +10,8 @@ use starling_protocol::assignment::{Assignment, SignedLease};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::rollout::{Rollout, read_rollout};
 use starling_protocol::wire::{
-    ANNOUNCED_MAX, Ask, BlobCall, BlobReply, JobAsk, LeaderCall, LeaderReply, RolloutAnnouncement, RolloutCall,
-    RolloutReply, Service,
+    ANNOUNCED_MAX, AgentCode, Ask, BlobCall, BlobReply, JobAsk, LeaderCall, LeaderReply, RolloutAnnouncement,
+    RolloutCall, RolloutReply, Service,
 };
 use starling_protocol::{Hash, ModelName, Timestamp};
 
@@ -32,7 +32,7 @@ impl Liar {
             ahead: CLAIMED,
             block: Vec::new(),
             running,
-            deployed: false,
+            code: AgentCode::Own,
             time_limit_s: None,
         };
         if let Ok(LeaderReply::Assigned { assignments, revoked, .. }) =

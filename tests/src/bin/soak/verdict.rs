@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
 /// Time before a process is judged for leaks: meanwhile models are loaded, caches and pools fill, and the files of the
-/// store, which keep weights for an hour, have grown for a while.
+/// store have grown for a while.
 const WARM_UP_S: f64 = 20.0 * 60.0;
 /// Shortest time over which a process is judged.
 const JUDGED_S_MIN: f64 = 30.0 * 60.0;

@@ -66,7 +66,7 @@ impl Node {
 
     pub(in crate::benchmarks) async fn step(&mut self, episodes: &[Episode]) -> anyhow::Result<Step> {
         let (agent, base) = (self.server.agent()?, self.server.base()?);
-        let (query, model) = (StepsQuery { from: self.steps + 1, flat: false }, MODEL.parse()?);
+        let (query, model) = (StepsQuery { from: self.steps + 1, ..StepsQuery::default() }, MODEL.parse()?);
         let start = Instant::now();
         let mut leases = Vec::new();
         for _ in episodes {

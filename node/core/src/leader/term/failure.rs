@@ -19,7 +19,7 @@ pub(super) async fn end_if_hopeless(
         TermError::TrainerStart(cause) | TermError::TrainerFails(cause) if cause.is_defect_of_model() => {
             format!("the model's files cannot be used: {cause}")
         }
-        TermError::FullTrainingOfInt4 | TermError::Formula(_) => error.to_string(),
+        TermError::FullTrainingOfInt4 | TermError::Formula(_) | TermError::Start(_) => error.to_string(),
         _ => return Err(error),
     };
     let cause: String = cause.chars().take(CAUSE_CHARS_MAX).collect();

@@ -1,26 +1,15 @@
-//! What a job leaves behind: its best version, its checkpoints, and the optimizer's state at its end.
+//! What a job leaves behind: its checkpoints, and the optimizer's state at its end.
 
 use super::JobRun;
 use crate::leader::errors::TermError;
 use crate::leader::optimizer_state::SAVE_LIMIT;
 use starling_protocol::checkpoint::CheckpointKind;
 use starling_protocol::control::{ControlEntry, ModelState};
-use starling_protocol::pin;
 use std::sync::Arc;
 
 impl JobRun<'_> {
-    /// Pins the current version if the job's best evaluation is of it. No step begins before that, so a leader that is
-    /// lost in between leaves it to the next one.
-    pub(super) async fn pin_best(&self, state: &ModelState) -> Result<(), TermError> {
-        let name = pin::best_of(self.job.job);
-        let best = self.leader.with_ledger(|l| Some(l.job().best_evaluation()?.version)).flatten();
-        let is_pinned = state.pins.get(&name).map(|(_, pin)| pin.version) == best;
-        let is_due = self.spec.steps > 0 && best == Some(state.version) && !is_pinned;
-        let Some(pin) = state.current_version().filter(|_| is_due) else { return Ok(()) };
-        self.propose(ControlEntry::VersionPinned { name, pin: Some(Box::new(pin)) }).await
-    }
-
-    /// Keeps the current version if a checkpoint is due. As for the best version, no step begins before that.
+    /// Keeps the current version if a checkpoint is due. No step begins before that, so a leader that is lost in between
+    /// leaves it to the next one.
     pub(super) async fn keep_checkpoints(&mut self) -> Result<(), TermError> {
         for kind in [CheckpointKind::Periodic, CheckpointKind::Recent] {
             let state = self.model_state()?;

@@ -6,6 +6,7 @@ mod keeping;
 mod learning_rate;
 mod progress;
 mod replay;
+mod starting;
 mod warnings;
 
 use super::batch::{samples_for_trials, samples_of};
@@ -37,7 +38,7 @@ use starling_protocol::assignment::Purpose;
 use starling_protocol::control::{ControlEntry, JobEnd, JobState, ModelState, Refusal};
 use starling_protocol::deployment::Trials;
 use starling_protocol::job::JobSpec;
-use starling_protocol::ledger::{Admission, Ledger, LedgerCounts, ModelLimits, TrainingBatch, continuing};
+use starling_protocol::ledger::{Admission, Ledger, LedgerCounts, ModelLimits, TrainingBatch};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Strangers;
 use starling_protocol::volunteers::Fault;
@@ -213,7 +214,7 @@ async fn run_term(
     }
 }
 
-/// Runs `job` to its end, or returns why this server cannot begin it now.
+/// Starts `job` or runs it to its end, or returns why this server cannot begin it now.
 async fn run_job(
     leader: &Arc<Leader>,
     term: Term,
@@ -221,16 +222,27 @@ async fn run_job(
     job: &JobState,
     intake: &mut mpsc::Receiver<RolloutAnnouncement>,
 ) -> Result<Option<String>, TermError> {
-    if let Some(why) = obstacle(leader, state, &job.spec).await? {
+    let trains = job.spec.steps > 0;
+    if trains && let Some(why) = obstacle(leader, state, &job.spec).await? {
         return Ok(Some(why));
+    }
+    if job.started.is_none() {
+        let mut states = leader.context.services.groups.state(&leader.model).ok_or(TermError::GroupClosed)?;
+        return tokio::select! {
+            biased;
+            started = starting::start(leader, term, state, job) => started.map(|()| None),
+            () = is_over(&mut states, job.job) => Ok(None),
+        };
     }
     let mut loading = {
         let (leader, state, job) = (leader.clone(), state.clone(), job.clone());
-        Task::spawn(async move { load_trainer(&leader, &state, &job).await })
+        Task::spawn(async move {
+            if trains { load_trainer(&leader, &state, &job).await } else { std::future::pending().await }
+        })
     };
     // Merging the previous job's adapters and storing the result takes as long as importing a model.
     // Servers sample from those weights already, so episodes run meanwhile.
-    let trainer = if base_is_new(state, job) { None } else { Some((&mut loading).await?) };
+    let trainer = if trains && !base_is_new(state, job) { Some((&mut loading).await?) } else { None };
     let run = JobRun::start(leader, term, state, job.clone(), trainer).await?;
     Box::pin(run.run(intake, loading)).await.map(|()| None)
 }
@@ -240,7 +252,7 @@ struct JobRun<'a> {
     leader: &'a Arc<Leader>,
     term: Term,
     job: JobState,
-    /// `None` while it is loading.
+    /// `None` while it is loading, and in an evaluation.
     trainer: Option<LoadedTrainer>,
     /// The model's state at the start; consumed rollouts of later steps are in the ledger.
     state: Arc<ModelState>,
@@ -268,8 +280,6 @@ struct JobRun<'a> {
     sharing: Sharing,
     replayer: Arc<Replayer>,
     held_out: HeldOutMeans,
-    /// Whether an evaluation may have found a best version that is not pinned yet.
-    may_lack_pin: bool,
     /// Whether the current version is new to this run, so that a checkpoint may be due.
     may_lack_checkpoint: bool,
     preparing: Option<Preparing>,
@@ -331,7 +341,7 @@ impl<'a> JobRun<'a> {
         leader.begin_with_volunteers(state, &job).await?;
         leader.read_costs(state, job.job).await?;
         leader.clear_stored_settled().await?;
-        let ledger = Ledger::new(continuing(job.clone(), &state.jobs), term, state.version, tasks).within(limits);
+        let ledger = Ledger::new(job.clone(), term, state.version, tasks).within(limits);
         let ledger = ledger.of_branch(state.lineage.clone()).counting_from(first);
         *leader.open.lock() = Some(OpenJob {
             term,
@@ -367,7 +377,6 @@ impl<'a> JobRun<'a> {
             scorer,
             replayer: Arc::new(Replayer::new(leader.clone(), state)),
             held_out: HeldOutMeans::default(),
-            may_lack_pin: true,
             may_lack_checkpoint: true,
             preparing: None,
             training: None,
@@ -582,10 +591,7 @@ impl<'a> JobRun<'a> {
             self.warnings.observe_evaluation(&self.spec, &e);
             self.propose(ControlEntry::EvaluationCompleted(e.clone())).await?;
             self.leader.with_ledger(|l| l.handle_evaluated(e));
-            (self.collecting_since, self.may_lack_pin) = (Instant::now(), true);
-        }
-        if std::mem::take(&mut self.may_lack_pin) {
-            self.pin_best(&state.get()).await?;
+            self.collecting_since = Instant::now();
         }
         if std::mem::take(&mut self.may_lack_checkpoint) {
             Box::pin(self.keep_checkpoints()).await?;

@@ -39,6 +39,7 @@ impl JobRun<'_> {
     /// What the trainer is doing, while it cannot take a step.
     fn trainer_notice(&self) -> Option<String> {
         match (self.trainer_health(), self.leader.context.hosting.trainer_failure(&self.leader.model)) {
+            (None, _) if self.spec.steps == 0 => None,
             (None, _) => Some("the trainer is loading the previous job's result".into()),
             (Some(TrainerHealth::Starting(what)), Some(why)) => Some(format!("{what}, after it failed: {why}")),
             (Some(TrainerHealth::Starting(what)), None) => Some(what),

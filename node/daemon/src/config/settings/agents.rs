@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Most episodes at once if the node finds their number itself.
 const SLOTS_MAX: usize = 256;
 /// The word that stands for deployed agents in place of a command.
-const DEPLOYED: &str = "deployed";
+pub(super) const DEPLOYED: &str = "deployed";
 
 /// The runner's settings; `None` without a program. `data` is the node's folder, `http` where its HTTP service is to
 /// listen. A sandbox hides the files that have `secrets`.

@@ -1,6 +1,6 @@
 // What follows from the node's answers, in words. No element here: tests and the terminal's wording hold these alone.
 
-import { clock, count, span, steps as stepsOf } from "./format.js";
+import { clock, count, span } from "./format.js";
 
 /**
  * @typedef {{ title: string | null, reason: string, details: string[], since: number, remedy: string | null }} Wait
@@ -16,6 +16,7 @@ export function sentence(text) {
 /** The job's progress in words. @param {any} job @param {number | null | undefined} left milliseconds until its end */
 export function progress(job, left) {
   if (job.failure) return `failed, because ${job.failure}`;
+  if (job.of === 0) return job.end ?? "in progress";
   if (job.end) return `${job.end} after ${count(job.steps, "step")}`;
   if (job.of === undefined || job.of === null) return "its leader does not report its progress";
   const rest = typeof left === "number" ? `, about ${span(left)} left` : "";
@@ -28,11 +29,10 @@ export function progress(job, left) {
  * @returns {Verdict}
  */
 export function learns(set, job, steps) {
-  const losses = (job.evaluations ?? []).flatMap((/** @type {any} */ e) => e.scores[set]?.loss ?? []);
+  const evaluations = (job.evaluations ?? []).slice(-job.comparable_evaluations);
+  const losses = evaluations.flatMap((/** @type {any} */ e) => e.scores[set]?.loss ?? []);
   if (losses.length) return falls(set, "held-out loss", losses);
-  const scores = (job.evaluations ?? [])
-    .map((/** @type {any} */ e) => e.scores[set])
-    .filter((/** @type {any} */ s) => s?.samples);
+  const scores = evaluations.map((/** @type {any} */ e) => e.scores[set]).filter((/** @type {any} */ s) => s?.samples);
   if (scores.length >= 2) {
     const [first, last] = [scores[0], scores[scores.length - 1]];
     const verdict = compare(set, "held-out reward", first.mean, last.mean, Math.hypot(first.ci95, last.ci95));
@@ -113,7 +113,7 @@ export function alarms(steps) {
 
 /** Leaders' terms, from the steps committed under each, the newest first. @param {any[]} steps */
 export function terms(steps) {
-  /** @type {{ term: number, from: number, to: number, steps: number, first: number }[]} */
+  /** @type {{ term: number, from: number, to: number, steps: number, first: any }[]} */
   const found = [];
   for (const step of steps) {
     const last = found[found.length - 1];
@@ -121,7 +121,7 @@ export function terms(steps) {
       last.to = step.at;
       last.steps += 1;
     } else {
-      found.push({ term: step.term, from: step.at, to: step.at, steps: 1, first: stepsOf(step.version) });
+      found.push({ term: step.term, from: step.at, to: step.at, steps: 1, first: step });
     }
   }
   return found.reverse();
@@ -152,9 +152,9 @@ export function apart(views) {
   return all.sort((a, b) => b.by.length - a.by.length);
 }
 
-/** When an evaluation took place, with steps counted as in the job's charts. @param {any} job @param {any} phase */
-export function evaluatedWhen(job, phase) {
-  return typeof phase === "string" ? `at the ${phase}` : `after step ${(job.resumes?.steps ?? 0) + phase.step}`;
+/** When an evaluation took place. @param {number} step */
+export function evaluatedWhen(step) {
+  return step ? `after step ${step}` : "at the start";
 }
 
 /** What the episodes with each unusual end did. @type {Record<string, string>} */

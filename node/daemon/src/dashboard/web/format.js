@@ -67,10 +67,5 @@ export function count(number, one) {
 export function version(number) {
   if (number === null || number === undefined) return "unknown";
   const generation = Math.floor(number / 2 ** 45);
-  return generation ? `g${generation}.${steps(number)}` : String(number);
-}
-
-/** Steps from version 0 to this one. @param {number} version */
-export function steps(version) {
-  return version % 2 ** 28;
+  return generation ? `g${generation}.${number % 2 ** 28}` : String(number);
 }

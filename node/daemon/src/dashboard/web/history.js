@@ -1,51 +1,56 @@
-// Committed steps. They never change, so each is fetched once.
+// Committed steps. Each is fetched once, unless its model goes on in another branch.
 
 import { empty } from "./parts.js";
 import { get } from "./session.js";
 
-/** @typedef {{ steps: any[], from: number, asked: number, busy: boolean, failed?: string }} Known */
+/**
+ * The steps of a job, or without `job` those of all jobs of the model. `version` is the newest policy version among them.
+ * @typedef {{ model: string, job?: string, version: number | null }} Source
+ * @typedef {{ steps: any[], asked: number | null, busy: boolean, failed?: string }} Known
+ */
 
 /** @type {Map<string, Known>} */
-const models = new Map();
+const histories = new Map();
 
-/** Stands where there are no steps of `model` although some were committed. @param {string} model */
-export function lacking(model) {
-  const why = models.get(model)?.failed;
-  return why ? empty("The steps cannot be read:", why) : empty("Reading the steps …");
+/** The address of the steps from the policy version `from` on. @param {Omit<Source, "version">} source @param {number} from */
+export function stepsPath({ model, job }, from) {
+  return `data/steps/${encodeURI(model)}?from=${from}${job ? `&job=${job}` : ""}`;
+}
+
+/** Stands where `source` has too few steps to show. @param {Source} source */
+export function lacking(source) {
+  const known = histories.get(stepsPath(source, 0));
+  if (known?.failed) return empty("The steps cannot be read:", known.failed);
+  return empty(known?.busy ? "Reading the steps …" : "No responding node has a record of the steps.");
 }
 
 /**
- * The steps of `model` from version `from` on, as far as they are here. Fetches newer ones if `newest`, which changes
- * with each version, is not what it was, and calls `changed` when they came.
- * @param {string} model @param {number | null | undefined} newest @param {number} from @param {() => void} changed
- * @returns {any[]}
+ * The steps of `source`, as far as they are here. Fetches further ones if its version has changed, and calls `changed` when
+ * they came.
+ * @param {Source} source @param {() => void} changed @returns {any[]}
  */
-export function steps(model, newest, from, changed) {
-  let known = models.get(model);
-  if (!known || from < known.from) {
-    known = { steps: known?.steps ?? [], from, asked: -1, busy: false };
-    models.set(model, known);
-  }
-  if (newest && newest !== known.asked && !known.busy) void load(model, known, newest, changed);
+export function steps(source, changed) {
+  const known = histories.get(stepsPath(source, 0)) ?? { steps: [], asked: null, busy: false };
+  histories.set(stepsPath(source, 0), known);
+  // The watched data changes in place, so the request gets a copy.
+  if (source.version && source.version !== known.asked && !known.busy) void load({ ...source }, known, changed);
   return known.steps;
 }
 
-/** @param {string} model @param {Known} known @param {number} newest @param {() => void} changed */
-async function load(model, known, newest, changed) {
+/** @param {Source} source @param {Known} known @param {() => void} changed */
+async function load(source, known, changed) {
   known.busy = true;
-  const last = known.asked < 0 ? undefined : known.steps[known.steps.length - 1];
-  const from = last ? last.version + 1 : known.from;
   try {
-    const { steps } = await get(`data/steps/${encodeURI(model)}?from=${from}`);
-    // After a quorum was lost for good, training may go on from before the last steps.
-    const kept = steps.length ? known.steps.filter((step) => step.version < steps[0].version) : known.steps;
-    known.steps = [...kept, ...steps];
+    // If the last step that was read is no longer the job's, the node lists all steps, which replace those with their numbers.
+    const { steps } = await get(stepsPath(source, known.steps.at(-1)?.version ?? 0));
+    const number = source.job ? "step" : "version";
+    known.steps = steps.length ? [...known.steps.filter((step) => step[number] < steps[0][number]), ...steps] : [];
     known.failed = undefined;
   } catch (error) {
     known.failed = error instanceof Error ? error.message : String(error);
   } finally {
     // After a failure the next change asks again.
-    known.asked = newest;
+    known.asked = source.version;
     known.busy = false;
   }
   changed();

@@ -1,4 +1,4 @@
-// A run is a job together with the jobs that it resumes. Its steps are numbered through all of them.
+// Jobs and how they are related. A job keeps its id and its numbers when it is resumed, and a fork continues its parent's numbers.
 
 import { h } from "./dom.js";
 import { short } from "./format.js";
@@ -14,6 +14,38 @@ export function knownJobs(view) {
   return new Map(listed.filter((job) => job.member !== false).map((job) => [job.job, job]));
 }
 
+/** The job that has `id` among its submissions. @param {Map<string, any>} jobs @param {string | undefined} id */
+export function jobWith(jobs, id) {
+  return id && (jobs.get(id) ?? [...jobs.values()].find((job) => job.submissions.includes(id)));
+}
+
+/** Whether it only scores a version of another job. @param {any} job */
+export function isEvaluation(job) {
+  return job.of === 0;
+}
+
+/** @param {any} job */
+export function hasSteps(job) {
+  return job.steps > job.first_step;
+}
+
+/** The evaluations that were submitted on their own, by the id of the job that they score. @param {Map<string, any>} jobs */
+export function laterEvaluations(jobs) {
+  /** @type {Map<string, any[]>} */
+  const found = new Map();
+  const all = [...jobs.values()].filter((job) => isEvaluation(job) && jobs.has(job.origin?.job));
+  for (const job of all.sort((a, b) => a.submitted - b.submitted)) {
+    if (!found.has(job.origin.job)) found.set(job.origin.job, []);
+    found.get(job.origin.job)?.push(job);
+  }
+  return found;
+}
+
+/** The evaluation with the job's best score. @param {any} job */
+export function bestEvaluation(job) {
+  return job.evaluations?.findLast((/** @type {any} */ evaluation) => evaluation.step === job.best_step);
+}
+
 /** @param {any} job */
 export function jobLink(job) {
   return h("a", { href: `#/job/${encodeURIComponent(job.model)}/${job.job}` }, job.name ?? short(job.job));
@@ -27,27 +59,26 @@ export function jobLabel(job, jobs) {
 }
 
 /**
- * The known jobs of a job's run, the oldest first. `end` is the last step of each that belongs to the run.
+ * A job behind the known jobs from which it was forked, the oldest first. `end` is the last step of each that leads to it.
  * @param {Map<string, any>} jobs @param {any} job @returns {{ job: any, end: number }[]}
  */
 export function ancestry(jobs, job) {
   const line = [{ job, end: Infinity }];
-  while (line.length < jobs.size && jobs.has(line[0].job.resumes?.job)) {
-    const { resumes } = line[0].job;
-    line.unshift({ job: jobs.get(resumes.job), end: Math.min(resumes.steps, line[0].end) });
+  while (line.length < jobs.size) {
+    const [{ job: child, end }] = line;
+    const parent = jobWith(jobs, child.resumes?.job);
+    if (!parent) break;
+    line.unshift({ job: parent, end: Math.min(child.first_step, end) });
   }
   return line;
 }
 
-/** The steps of one job, each with its `number` in the run. @param {import("./parts.js").View} view @param {any} job @returns {any[]} */
+/** @param {import("./parts.js").View} view @param {any} job @returns {any[]} */
 export function ownSteps(view, job) {
-  const ofModel = [...knownJobs(view).values()].filter((other) => other.model === job.model);
-  const committed = ofModel.reduce((sum, other) => sum + other.steps, 0);
-  const own = steps(job.model, committed, 0, view.redraw).filter((step) => step.job === job.job);
-  return own.map((step, i) => ({ ...step, number: (job.resumes?.steps ?? 0) + i + 1 }));
+  return hasSteps(job) ? steps(job, view.redraw) : [];
 }
 
 /** The steps of a job's ancestors that lead to it, and then its own. @param {import("./parts.js").View} view @param {any} job */
 export function runSteps(view, job) {
-  return ancestry(knownJobs(view), job).flatMap(({ job, end }) => ownSteps(view, job).filter((step) => step.number <= end));
+  return ancestry(knownJobs(view), job).flatMap(({ job, end }) => ownSteps(view, job).filter(({ step }) => step <= end));
 }

@@ -15,7 +15,7 @@ const PREVIEW_CHARS = 80;
  */
 
 /**
- * The task of a rollout. All that one drawing asks for are fetched together, and then the page is drawn again.
+ * The task of a rollout, in the sets of its submission `job`. All that one drawing asks for are fetched together, and then the page is drawn again.
  * @param {import("./parts.js").View} view @param {{ job: string, model: string }} job
  * @param {{ task: { set: string, index: number }, purpose: unknown }} rollout
  * @returns {Task}

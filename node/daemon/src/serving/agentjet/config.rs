@@ -3,7 +3,7 @@
 //! training and cannot be honoured is refused by its key.
 
 use serde_json::{Map, Value};
-use starling_api::types::jobs::{ModelSource, Submission};
+use starling_api::types::jobs::{ModelSource, SourcePart, Submission};
 use starling_gateway::agentjet::{ConfigError, Configured, collection_rule};
 use starling_protocol::advantage::AdvantageRule;
 use starling_protocol::algorithm::{Aggregation, AlgorithmSpec, KlEstimator, Objective, Preset, ReferenceKl};
@@ -262,6 +262,9 @@ pub(super) fn read(
         resumes: None,
         keep_every: None,
         submitted_by: None,
+        start: None,
+        origin: None,
+        clients: None,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),
@@ -283,7 +286,10 @@ pub(super) fn read(
         let key = KEYS_OF_FIELDS.iter().find(|(ours, _)| *ours == field).map_or(field.as_str(), |(_, theirs)| theirs);
         ConfigError { key: key.into(), expected: expected.into(), got }
     })?;
-    let submission = Submission::new(model, spec);
+    // A name as the Hub has them stands for that source, which the mesh has.
+    let is_of_hub = model.path.is_none() && path.split('/').count() == 2 && model.name.original() == model.name;
+    let model_parts = Vec::from_iter(is_of_hub.then_some(SourcePart::Hub(path)));
+    let submission = Submission { model_parts, ..Submission::new(model, spec) };
     Ok((submission, keys.report()))
 }
 

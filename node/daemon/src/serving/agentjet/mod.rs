@@ -89,8 +89,7 @@ impl NodeTraining {
             return Ok(ModelSource::named(name));
         }
         let (name, file) = model_source(path).map_err(|_missing| wrong())?;
-        let path = if known(&name) { None } else { Some(file) };
-        Ok(ModelSource { path, ..ModelSource::named(name) })
+        Ok(ModelSource { path: Some(file), ..ModelSource::named(name) })
     }
 }
 

@@ -95,7 +95,7 @@ impl JudgeSet {
             });
             let task = Question { of_episode, task };
             asked.push(async move {
-                let score = program.ask(&rollout.task.id, job.model.as_str(), &task).await;
+                let score = program.ask(Some(rollout.job), &rollout.task.id, job.model.as_str(), &task).await;
                 score.map_err(JudgeFailure::Failed)
             });
         }

@@ -11,7 +11,7 @@ use starling_agents::{
     RunnerConfig,
 };
 use starling_gateway::{Candidate, Gateway, Judge, JudgeError};
-use starling_protocol::EpisodeId;
+use starling_protocol::{EpisodeId, JobId};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -63,11 +63,12 @@ impl ProgramJudge {
     ///
     /// # Errors
     /// The program's failure, in words.
-    pub async fn ask(&self, id: &str, model: &str, task: &impl Serialize) -> Result<f64, String> {
+    pub async fn ask(&self, job: Option<JobId>, id: &str, model: &str, task: &impl Serialize) -> Result<f64, String> {
         let (tell, reported) = oneshot::channel();
         let episode = EpisodeId(rand::random());
         let start = EpisodeStart {
             episode,
+            job,
             task_line: serde_json::to_string(task).map_err(|e| e.to_string())?,
             has_long_task: false,
             base_url: self.at.base_url.clone(),
@@ -117,7 +118,7 @@ impl Judge for ProgramJudge {
     async fn score(&self, _: &Gateway, answer: &Candidate<'_>) -> Result<f64, JudgeError> {
         let task = json!({ "id": answer.task, "request": answer.request, "answer": answer.text });
         let model = answer.request["model"].as_str().unwrap_or_default();
-        self.ask(answer.task, model, &task).await.map_err(JudgeError::Failed)
+        self.ask(None, answer.task, model, &task).await.map_err(JudgeError::Failed)
     }
 }
 

@@ -13,13 +13,10 @@ use crate::report::series::show_seconds;
 use line::Lines;
 use starling_api::client::AdminClient;
 use starling_api::print;
-use starling_api::routes;
+use starling_api::step_follower::StepFollower;
 use starling_api::terminal::{Colour, Terminal, plain};
-use starling_api::types::jobs::{Job, StepsQuery};
-use starling_protocol::PolicyVersion;
-use starling_protocol::assignment::EvalPhase;
-use starling_protocol::control::{EvaluationCompleted, JobEnd};
-use starling_protocol::pin;
+use starling_api::types::jobs::Job;
+use starling_protocol::control::JobEnd;
 use starling_protocol::step::StepSummary;
 
 /// `job watch`: prints each step that the job commits, until it is over. Without a name it is the only job that runs.
@@ -37,19 +34,15 @@ pub async fn watch(client: &AdminClient, job: Option<&str>, json: bool) -> anyho
         pause: Pause::new(Terminal::of_stderr()),
         history: JobHistory::default(),
         lines: Lines::default(),
-        newest: None,
     };
-    let first = whole_job(client, id).await?;
+    let first = whole_job(client, id, None).await?;
     if !json {
         let (name, model) = (plain(&first.name), &first.model);
         printer.pause.say(&format!("job {name} ({}) trains {model}", id.short()));
     }
-    let mut job = first;
+    let (mut job, mut follower) = (first, StepFollower::default());
     loop {
-        // The list of a long job's steps is long, so it is fetched only if there are new steps.
-        let steps =
-            if job.steps == printer.history.last() { Vec::new() } else { newer(client, &job, printer.newest).await? };
-        printer.news(&job, &steps)?;
+        printer.news(&job, follower.update(client, &job).await?)?;
         if let Some(cause) = &job.failure {
             anyhow::bail!("job {} has failed, because {cause}", job.name);
         }
@@ -60,7 +53,7 @@ pub async fn watch(client: &AdminClient, job: Option<&str>, json: bool) -> anyho
         let behind = behind(client, &job).await?;
         printer.pause.look(&details(client, &job.model).await?, behind);
         tokio::time::sleep(LOOK_EVERY).await;
-        job = whole_job(client, id).await?;
+        job = whole_job(client, id, Some(&job.model)).await?;
     }
 }
 
@@ -71,80 +64,60 @@ struct Printer {
     pause: Pause,
     history: JobHistory,
     lines: Lines,
-    /// The version of the last step.
-    newest: Option<PolicyVersion>,
 }
 
 impl Printer {
     /// Prints new steps and, for people, each evaluation where it belongs between them.
     fn news(&mut self, job: &Job, steps: &[StepSummary]) -> anyhow::Result<()> {
-        let JobHistory { of, group_size, evaluations, .. } = JobHistory::read(job, &[]);
-        (self.history.of, self.history.group_size) = (of, group_size);
-        for printer in steps {
-            self.evaluated(&evaluations, false)?;
-            let mut step = Step::read(0, printer, job.submitted);
-            // After a quorum was lost for good, training may continue from before the last printed steps.
-            self.history.steps.retain(|s| s.version < step.version);
-            step.step = self.history.last() + 1;
+        (self.history.of, self.history.group_size) = (job.of, job.group_size.map(u64::from));
+        for summary in steps {
+            let step = Step::read(summary, job.submitted);
+            // After a change of branch, training may continue from before the last printed steps.
+            self.history.steps.retain(|printed| printed.step < step.step);
+            self.evaluated(job, step.step.saturating_sub(1))?;
             self.pause.interrupted();
             let (json, history, out) = (self.json, &self.history, self.out);
             print(false, &(), || {
                 if json {
-                    serde_json::to_string(printer).unwrap_or_default()
+                    serde_json::to_string(summary).unwrap_or_default()
                 } else {
                     self.lines.add(&step, history, out)
                 }
             })?;
             self.history.steps.push(step);
-            self.newest = Some(printer.version);
         }
-        self.evaluated(&evaluations, job.end.is_some())
+        self.evaluated(job, if job.of == 0 { u64::MAX } else { job.steps })
     }
 
-    /// Prints the new evaluations up to the last step.
-    fn evaluated(&mut self, all: &[EvaluationCompleted], is_over: bool) -> anyhow::Result<()> {
-        for evaluation in &all[self.history.evaluations.len().min(all.len())..] {
-            let is_due = match evaluation.phase {
-                EvalPhase::Start => true,
-                EvalPhase::Step(step) => step <= self.history.last(),
-                EvalPhase::End => self.history.last() >= self.history.of,
-            };
-            if !is_due && !is_over {
+    /// Prints the new evaluations up to `step`.
+    fn evaluated(&mut self, job: &Job, step: u64) -> anyhow::Result<()> {
+        let comparable_from = job.evaluations.len().saturating_sub(usize::try_from(job.comparable_evaluations)?);
+        for (index, evaluation) in job.evaluations.iter().enumerate().skip(self.history.evaluations.len()) {
+            if evaluation.step > step {
                 break;
             }
             self.history.evaluations.push(evaluation.clone());
             if !self.json {
                 self.pause.interrupted();
-                print(false, &(), || brief(&self.history.evaluations))?;
+                print(false, &(), || brief(&job.evaluations[comparable_from.min(index)..=index]))?;
             }
         }
         Ok(())
     }
 }
 
-/// The job's steps after the last printed version.
-async fn newer(client: &AdminClient, job: &Job, newest: Option<PolicyVersion>) -> anyhow::Result<Vec<StepSummary>> {
-    let mut steps = client.call(routes::STEPS.at(&job.model), &StepsQuery::after(newest)).await?.steps;
-    steps.retain(|step| step.job == job.job);
-    Ok(steps)
-}
-
 /// The last lines: the job's end, its curves, its scores, and the command for more.
 fn ended(job: &Job, history: &JobHistory, out: Terminal) -> String {
     let took = history.steps.last().map_or(String::new(), |s| format!(" in {}", show_seconds(s.at_s)));
     let end = job.end.as_ref().map(ToString::to_string).unwrap_or_default();
-    let mut message = format!("{end}: {} of {} steps{took}", history.steps.len(), history.of);
+    let mut message = format!("{end}: {} of {} steps{took}", job.steps, job.of);
     if job.end == Some(JobEnd::Finished) && job.steps < job.of {
         message += ", as its evaluations stopped improving";
     }
-    if let Some(best) = job
-        .best
-        .filter(|_| job.of > 0 && history.steps.last().is_some_and(|s| Some(s.version) != job.best.map(|v| v.steps())))
-    {
+    if let Some(best) = job.best_step.filter(|best| job.of > 0 && *best != job.steps) {
         message += &format!(
-            "\nits best version is {best}: `starling checkpoint export {}@{} --out DIR`",
-            job.model,
-            pin::best_of(job.job)
+            "\nits best version is that of step {best}: `starling checkpoint export {}@best --out DIR`",
+            job.job.short()
         );
     }
     let curves = plot::plot(history, out);

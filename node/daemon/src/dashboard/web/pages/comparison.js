@@ -3,13 +3,13 @@
 import { h } from "../dom.js";
 import { short } from "../format.js";
 import { empty } from "../parts.js";
-import { ancestry, jobLabel, knownJobs } from "../runs.js";
+import { ancestry, hasSteps, jobLabel, knownJobs } from "../runs.js";
 import { spec } from "./settings.js";
 
 /** With the page's own job, these take all eight colours. */
 const OTHERS_MAX = 7;
 /** These keys of a job do not change how it trains, or the page shows them elsewhere. */
-const NOT_COMPARED = ["name", "resumes", "submitted_by", "deployers"];
+const NOT_COMPARED = ["name", "submitted_by", "deployers"];
 const HASH = /[0-9a-f]{64}/g;
 
 /**
@@ -28,7 +28,7 @@ export function compared(view, job) {
 export function comparison(view, job) {
   const others = compared(view, job);
   const shown = [job, ...others];
-  const offered = [...knownJobs(view).values()].filter((other) => other.steps > 0 && !shown.includes(other));
+  const offered = [...knownJobs(view).values()].filter((other) => hasSteps(other) && !shown.includes(other));
   const choose = (/** @type {any[]} */ jobs) => {
     view.state.compared = jobs.map((other) => other.job);
     view.redraw();

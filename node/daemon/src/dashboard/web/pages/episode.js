@@ -3,8 +3,9 @@
 import { h } from "../dom.js";
 import { ENDS, sentence } from "../facts.js";
 import { clock, count, figure, short, took, version } from "../format.js";
-import { steps } from "../history.js";
+import { stepsPath } from "../history.js";
 import { empty, facts, headline, kept, prose, section, sign } from "../parts.js";
+import { jobLink } from "../runs.js";
 import { dataUrl, get } from "../session.js";
 import { taskOf } from "../tasks.js";
 
@@ -51,7 +52,7 @@ function view(view) {
           "Conversation",
           empty("This read-only link does not show prompts and completions.", "`starling dashboard --read-only --with-texts` makes one that shows them."),
         ),
-    section("Facts", facts(about(told))),
+    section("Facts", facts(about(view, told))),
   ];
 }
 
@@ -98,21 +99,37 @@ function trained(view, { rollout: r, trained }) {
   const sampled = (r.timelines ?? []).flatMap((/** @type {any} */ t) => t.loss_mask).filter(Boolean).length;
   const tokens = r.timelines ? count(sampled, "sampled token") : "its sampled tokens";
   if (!trained) return { tone: "calm", text: "Nothing so far: no step has trained on this episode yet.", moved: null };
-  const step = steps(r.model, trained.version, trained.version, view.redraw).find((s) => s.version === trained.version);
-  const which = `the step to version ${version(trained.version)}${step ? `, at ${clock(step.at)}` : ""}`;
-  if (trained.masked) return { tone: "calm", text: `Nothing: ${which}, included this episode, but it was masked out of the loss.`, moved: false };
+  const step = fetched(view, stepsPath(r, trained.version))?.steps.find((/** @type {any} */ s) => s.version === trained.version);
+  const which = step ? `step ${step.step} (${clock(step.at)})` : `the step to policy version v${version(trained.version)}`;
+  if (trained.masked) return { tone: "calm", text: `Nothing: ${which} included this episode, but it was masked out of the loss.`, moved: false };
   if (trained.teaches === false) {
-    const text = `Nothing: ${which}, included this episode, but all rewards of its group were equal, so there was nothing to learn.`;
+    const text = `Nothing: ${which} included this episode, but all rewards of its group were equal, so there was nothing to learn.`;
     return { tone: "calm", text, moved: false };
   }
   return { tone: "good", text: `${sentence(tokens).slice(0, -1)} trained, in ${which}.`, moved: true };
 }
 
-/** @param {any} told @returns {[string, import("../dom.js").Child][]} */
-function about({ id, rollout: r, judged }) {
+/**
+ * The response at `path`, which is fetched once. It is missing until then, and if this node may not read it.
+ * @param {import("../parts.js").View} view @param {string} path @returns {any}
+ */
+function fetched(view, path) {
+  return kept(view, path, () => {
+    const read = { value: undefined };
+    get(path)
+      .then((value) => Object.assign(read, { value }))
+      .then(view.redraw, view.redraw);
+    return read;
+  }).value;
+}
+
+/** @param {import("../parts.js").View} view @param {any} told @returns {[string, import("../dom.js").Child][]} */
+function about(view, { id, rollout: r, judged }) {
   const purpose = r.purpose === "train" ? "training" : "evaluation";
+  // The rollout has the id of a submission, which after a resume is not the job's.
+  const job = fetched(view, `data/jobs?${new URLSearchParams({ model: r.model, named: r.job })}`)?.jobs[0];
   return [
-    ["Job", h("a", { href: `#/job/${encodeURIComponent(r.model)}/${r.job}` }, short(r.job))],
+    ["Job", jobLink(job ?? r)],
     ["Set", r.task.set],
     ["Purpose", purpose],
     ["Agent", r.agent],
@@ -271,7 +288,7 @@ function tokens(view, id, timeline, turns, moved) {
   const one = (/** @type {any[]} */ [text, trains, logprob, from], /** @type {number} */ i) => {
     if (trains) {
       const surprise = STEPS.filter((step) => logprob < step).length;
-      const said = `probability ${(100 * Math.exp(logprob)).toPrecision(3)} %, log-probability ${figure(logprob)}, version ${version(from)}, ${word}`;
+      const said = `probability ${(100 * Math.exp(logprob)).toPrecision(3)} %, log-probability ${figure(logprob)}, policy version v${version(from)}, ${word}`;
       return h("span", { class: `trained s${surprise}`, title: said }, visible(text));
     }
     const isSampled = sampled.some(([begin, end]) => i >= begin && i < end);
@@ -288,7 +305,7 @@ function tokens(view, id, timeline, turns, moved) {
       h("td", null, visible(text)),
       h("td", null, trains ? word : "masked"),
       h("td", null, trains ? figure(logprob) : "–"),
-      h("td", null, trains ? version(from) : "–"),
+      h("td", null, trains ? `v${version(from)}` : "–"),
     );
   const asTable = () => {
     view.state.asTable = !view.state.asTable;
@@ -318,7 +335,7 @@ function tokens(view, id, timeline, turns, moved) {
             h(
               "tr",
               null,
-              ["Position", "Token", "", "Log-probability", "Version"].map((name) => h("th", { scope: "col" }, name)),
+              ["Position", "Token", "", "Log-probability", "Policy version"].map((name) => h("th", { scope: "col" }, name)),
             ),
           ),
           h("tbody", null, page.list.map(table)),

@@ -8,10 +8,11 @@ const GROUPS_AT_ONCE = 100;
 const STEPS_MAX = 64;
 
 /**
- * `phase` is set in an evaluation, and `version` replaces `step` among a node's own episodes.
+ * `evaluated` is the step that an evaluation scored, and `version` replaces `step` among a node's own episodes. `job` is
+ * the submission that the group belongs to, and `size` is that one's group size.
  * @typedef {{
- *   key: string, task: any, step: number | null, version: number | null, phase: any, list: any[],
- *   low: number, high: number, mean: number, started: number,
+ *   key: string, job: string, task: any, step: number | null, version: number | null, trains: boolean,
+ *   evaluated: number | null, size: number | null, list: any[], low: number, high: number, mean: number, started: number,
  * }} Group
  * @typedef {{ newest: number, oldest: number, untrained: boolean }} Scope  the steps to read, and whether the rest follows
  */
@@ -36,7 +37,9 @@ export class Search {
 
   /** @param {any} job @param {Scope} scope @param {(group: Group) => boolean} matches @param {() => void} changed */
   constructor(job, scope, matches, changed) {
-    this.path = `data/episodes?${new URLSearchParams({ job: job.job, model: job.model })}`;
+    this.path = `data/episodes?${new URLSearchParams({ model: job.model })}`;
+    /** @type {string[]} */
+    this.submissions = [...job.submissions];
     /** What is left to read. */
     this.left = { ...scope };
     this.matches = matches;
@@ -72,7 +75,7 @@ export class Search {
 
   /** @param {number} count */
   async #readSteps(count) {
-    const { batches } = await this.#page(`&step=${this.left.newest}&count=${count}`);
+    const { batches } = await this.#page(`&job=${this.submissions[0]}&step=${this.left.newest}&count=${count}`);
     if (!batches.length && !this.own) this.unknownSteps += 1;
     this.left.newest -= batches.length || 1;
     this.#add(batches);
@@ -81,12 +84,16 @@ export class Search {
   /** These come in the order of their ids, so their groups are whole only after the last page. */
   async #readUntrained() {
     const batches = [];
-    let after = null;
-    do {
-      const page = await this.#page(after ? `&after=${after}` : "");
-      batches.push(...page.batches);
-      after = page.next;
-    } while (after && this.#isWanted);
+    for (const job of this.submissions) {
+      let after = null;
+      do {
+        const page = await this.#page(`&job=${job}${after ? `&after=${after}` : ""}`);
+        batches.push(...page.batches);
+        after = page.next;
+      } while (after && this.#isWanted);
+      // A node's own episodes come at once for all submissions.
+      if (this.own || !this.#isWanted) break;
+    }
     this.left.untrained = false;
     this.#add(batches);
   }
@@ -95,7 +102,6 @@ export class Search {
   async #page(query) {
     this.changed();
     const page = await get(this.path + query);
-    if (page.own && this.read > 0) throw new Error("the model's servers do not respond");
     this.own = page.own;
     this.missing += page.missing;
     for (const node of page.unreachable) this.unreachable.add(node);
@@ -115,23 +121,23 @@ export class Search {
 
 /** The newest group comes first. @param {any[]} batches @returns {Group[]} */
 function grouped(batches) {
-  /** @type {Map<string, { step: number | null, version: number | null, list: any[] }>} */
+  /** @type {Map<string, Pick<Group, "job" | "step" | "version" | "size" | "list">>} */
   const members = new Map();
-  for (const { step, version, episodes } of batches) {
+  for (const { job, group_size: size, step, version, episodes } of batches) {
     for (const episode of episodes) {
-      const key = `${step ?? version} ${episode.group_key}`;
-      if (!members.has(key)) members.set(key, { step, version, list: [] });
+      const key = `${job} ${step ?? version} ${episode.group_key}`;
+      if (!members.has(key)) members.set(key, { job, step, version, size, list: [] });
       members.get(key)?.list.push(episode);
     }
   }
-  const groups = [...members].map(([key, { step, version, list }]) => {
+  const groups = [...members].map(([key, { list, ...batch }]) => {
     const rewards = list.flatMap((episode) => episode.reward ?? []);
     return {
       key,
-      step,
-      version,
+      ...batch,
       task: list[0].task,
-      phase: list[0].purpose.eval?.phase,
+      trains: list[0].purpose === "train",
+      evaluated: list[0].evaluated,
       list: list.sort((a, b) => a.reward - b.reward || a.started - b.started),
       low: Math.min(...rewards),
       high: Math.max(...rewards),

@@ -4,6 +4,7 @@ import { h } from "../dom.js";
 import { ENDS, evaluatedWhen, sentence } from "../facts.js";
 import { clock, count, figure, short, version } from "../format.js";
 import { empty, headline, section, sign } from "../parts.js";
+import { hasSteps } from "../runs.js";
 import { table } from "../table.js";
 import { preview, taskOf } from "../tasks.js";
 import { ALL, choose, episodeFilters, isChosen, matches } from "./episode_filters.js";
@@ -28,11 +29,11 @@ const MENUS = ["use", "set", "kind", "end", "errors"];
 
 /** @param {View} view */
 function view(view) {
+  /** @type {any[]} */
   const jobs = (view.told("jobs")?.jobs ?? []).filter((/** @type {any} */ j) => j.job);
-  const job =
-    jobs.find((/** @type {any} */ j) => j.job === (view.args[0] ?? view.state.job)) ??
-    jobs.find((/** @type {any} */ j) => !j.end) ??
-    jobs[jobs.length - 1];
+  jobs.sort((a, b) => (a.resumed ?? 0) - (b.resumed ?? 0));
+  const id = view.args[0] ?? view.state.job;
+  const job = jobs.find((j) => j.job === id || j.submissions?.includes(id)) ?? jobs.find((j) => !j.end) ?? jobs.at(-1);
   if (!job) {
     return [
       headline({ tone: "calm", text: "There are no episodes yet." }),
@@ -54,7 +55,7 @@ function view(view) {
           h(
             "option",
             { value: j.job, key: j.job, selected: j.job === job.job },
-            `${j.name ?? short(j.job)} on ${j.model}`,
+            `${j.name ?? short(j.job)} on ${j.model}${j.submitted ? `, ${clock(j.submitted)}` : ""}`,
           ),
         ),
     ),
@@ -95,12 +96,7 @@ function change(view, news) {
 
 /** Changes whenever the job has further episodes to show. @param {any} job */
 function progressOf(job) {
-  return `${job.steps} ${job.evaluations.length} ${job.end}`;
-}
-
-/** The page numbers steps as the job's charts do. @param {any} job @returns {number} */
-function stepsBefore(job) {
-  return job.resumes?.steps ?? 0;
+  return `${job.version} ${job.evaluations.length} ${job.end} ${job.resumed}`;
 }
 
 /**
@@ -115,7 +111,7 @@ function currentSearch(view, job) {
   const progress = progressOf(job);
   if (isChanged || (state.follows && state.progress !== progress && !state.newest.busy)) {
     if (state.newest) state.newest.cancelled = true;
-    const search = new Search(job, scope(view, job), (group) => fits(view, job, group), view.redraw);
+    const search = new Search(job, scope(view, job), (group) => fits(view, group), view.redraw);
     Object.assign(state, { choices, progress, newest: search, follows: !values.some(Boolean) });
     if (isChanged) state.shown = search;
     // After a step, the former rows stay until the new ones are complete.
@@ -126,10 +122,11 @@ function currentSearch(view, job) {
 
 /** @param {View} view @param {any} job @returns {import("./episode_search.js").Scope} */
 function scope(view, job) {
+  const oldest = job.first_step + 1;
   const newest = isChosen(view, "use", TRAINED) ? job.steps : 0;
-  if (!view.state.step || !newest) return { newest, oldest: 1, untrained: view.state.use !== TRAINED };
-  const step = Math.floor(view.state.step) - stepsBefore(job);
-  return { newest: Math.min(step, newest), oldest: Math.max(step, 1), untrained: false };
+  if (!view.state.step || newest < oldest) return { newest, oldest, untrained: view.state.use !== TRAINED };
+  const step = Math.floor(view.state.step);
+  return { newest: Math.min(step, newest), oldest: Math.max(step, oldest), untrained: false };
 }
 
 /** @param {Search} search */
@@ -145,7 +142,7 @@ function gaps({ failed, own, missing, unreachable, unknownSteps }) {
   return [
     failed && sentence(`the search has stopped: ${failed}`),
     own && "No server lists the job's episodes for this node, so these are only some of those that it ran.",
-    missing && `No responding node stores ${count(missing, "further episode")}. By default, nodes delete episodes after a day.`,
+    missing && `No responding node stores ${count(missing, "further episode")}. Nodes delete the oldest episodes when their history quota is full.`,
     unreachable.size && `These nodes did not respond: ${[...unreachable].map(short).join(", ")}.`,
     unknownSteps && `No responding node has a record of ${count(unknownSteps, "step")}.`,
   ].flatMap((text) => text || []);
@@ -159,13 +156,12 @@ function field(view, name, label, props) {
 
 /** @param {View} view @param {any} job */
 function scopeFilters(view, job) {
-  const evaluations = job.evaluations.map((/** @type {any} */ evaluation) => useOf(job, evaluation)).reverse();
-  const min = stepsBefore(job) + 1;
-  const max = stepsBefore(job) + job.steps;
-  const disabled = !job.steps || !isChosen(view, "use", TRAINED);
+  const evaluations = new Set(job.evaluations.map((/** @type {any} */ { step }) => evaluationOf(step)).reverse());
+  const [min, max] = [job.first_step + 1, job.steps];
+  const disabled = !hasSteps(job) || !isChosen(view, "use", TRAINED);
   return [
     choose(view, "use", "Use", [TRAINED, NOT_TRAINED, ...evaluations]),
-    field(view, "step", "Step", { type: "number", min, max, disabled, placeholder: job.steps > 0 && `${min}–${max}` }),
+    field(view, "step", "Step", { type: "number", min, max, disabled, placeholder: hasSteps(job) && `${min}–${max}` }),
   ];
 }
 
@@ -180,9 +176,14 @@ function filters(view, job) {
   ];
 }
 
-/** @param {any} job @param {Partial<Group>} group */
-function useOf(job, group) {
-  if (group.phase) return `evaluation ${evaluatedWhen(job, group.phase)}`;
+/** @param {number | null} step */
+function evaluationOf(step) {
+  return step === null ? "evaluation" : `evaluation ${evaluatedWhen(step)}`;
+}
+
+/** @param {Group} group */
+function useOf(group) {
+  if (!group.trains) return evaluationOf(group.evaluated);
   return group.step || group.version ? TRAINED : NOT_TRAINED;
 }
 
@@ -192,12 +193,12 @@ function isMatch(view, episode) {
   return `${episode.task.id} ${episode.agent}`.toLowerCase().includes(text) && matches(view, episode);
 }
 
-/** @param {View} view @param {any} job @param {Group} group */
-function fits(view, job, group) {
+/** @param {View} view @param {Group} group */
+function fits(view, group) {
   const level = group.high > 0 ? "high" : "low";
   const kind = group.low < group.high ? "mixed" : group.low === group.high ? level : "unscored";
   return (
-    isChosen(view, "use", useOf(job, group)) &&
+    isChosen(view, "use", useOf(group)) &&
     isChosen(view, "set", group.task.set) &&
     isChosen(view, "kind", KINDS[kind]) &&
     group.list.some((episode) => isMatch(view, episode))
@@ -219,11 +220,11 @@ function rows(view, job, { groups, ranges }) {
     );
   };
   const use = (/** @type {Group} */ group) => {
-    if (group.step) return `step ${stepsBefore(job) + group.step}`;
-    return group.version ? `version ${version(group.version)}` : useOf(job, group);
+    if (group.step) return `step ${group.step}`;
+    return group.version ? `policy version v${version(group.version)}` : useOf(group);
   };
-  const lack = (/** @type {Group} */ { phase, list }) =>
-    !phase && list.length < job.group_size && h("span", { class: "soft" }, `${list.length} of ${job.group_size}`);
+  const lack = (/** @type {Group} */ { trains, size, list }) =>
+    trains && job.group_size !== null && list.length < (size ?? 0) && h("span", { class: "soft" }, `${list.length} of ${size}`);
   return table(view, {
     name: "groups",
     rows: groups,
@@ -235,7 +236,7 @@ function rows(view, job, { groups, ranges }) {
         cell: (group) => [
           h("a", { href: `#/group/${group.list.map((r) => r.id).join("/")}` }, group.task.id),
           h("span", { class: "soft" }, ` ${group.task.set}`),
-          view.session.sees_texts && h("div", { class: "preview" }, preview(taskOf(view, job, group.list[0]))),
+          view.session.sees_texts && h("div", { class: "preview" }, preview(taskOf(view, { job: group.job, model: job.model }, group.list[0]))),
         ],
         by: (group) => group.task.id,
       },

@@ -4,10 +4,10 @@ import { chart } from "../chart.js";
 import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
 import { alarms, falls, learns, phases, progress, sentence, ENDS, runs } from "../facts.js";
-import { count, short, span, took } from "../format.js";
+import { bytes, clock, count, short, span, took } from "../format.js";
 import { lacking } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
-import { ALL_JOBS, jobLink, knownJobs, ownSteps, runSteps } from "../runs.js";
+import { ALL_JOBS, isEvaluation, jobLink, jobWith, knownJobs, laterEvaluations, ownSteps, runSteps } from "../runs.js";
 import { compared, comparison } from "./comparison.js";
 import { rewards, scores } from "./learning.js";
 import { servers } from "./servers.js";
@@ -23,9 +23,8 @@ export const job = {
 /** @param {import("../parts.js").View} view */
 function view(view) {
   const [model, id] = view.args;
-  const job = knownJobs(view).get(id);
+  const job = jobWith(knownJobs(view), id);
   const led = view.told(`leader/${model}`);
-  const timed = view.told("now")?.running.find((/** @type {any} */ j) => j.job === id);
   if (!job) {
     const why = view.error(`leader/${model}`);
     return [
@@ -33,6 +32,7 @@ function view(view) {
       h("a", { href: "#/jobs" }, "All jobs"),
     ];
   }
+  const timed = view.told("now")?.running.find((/** @type {any} */ j) => j.job === job.job);
   const own = ownSteps(view, job);
   const run = runSteps(view, job);
   const sets = [
@@ -41,7 +41,7 @@ function view(view) {
       ...(job.evaluations ?? []).flatMap((/** @type {any} */ e) => Object.keys(e.scores)),
     ]),
   ].sort();
-  const learned = sets.map((set) => learns(set, job, own));
+  const learned = isEvaluation(job) ? [] : sets.map((set) => learns(set, job, own));
   const fromTeacher = own.flatMap((step) => step.metrics?.teacher_kl ?? []);
   if (fromTeacher.length) learned.push(falls("teacher", "KL divergence in training", fromTeacher));
   const loud = alarms(own);
@@ -51,17 +51,17 @@ function view(view) {
   const needsLook = loud.length > 0 || learned.some((l) => l.tone === "look") || isTroubled;
   const tone = needsLook ? "look" : job.end ? "calm" : "good";
   const current = led?.jobs?.find((/** @type {any} */ j) => !j.end);
-  const isCurrent = !job.end && current?.job === id;
-  return [
+  const isCurrent = !job.end && current?.job === job.job;
+  const opening = [
     headline({ tone, text: `${job.name}: ${progress(job, timed?.left_ms)}.` }),
-    bar(job.steps, job.of, `${job.steps} of ${count(job.of, "step")}`),
+    !isEvaluation(job) && bar(job.steps, job.of, `${job.steps} of ${count(job.of, "step")}`),
     isCurrent &&
       led?.activity?.doing &&
       h("p", { key: "doing" }, `Now: ${led.activity.doing}${lasting(view.now - led.activity.since_ms)}.`),
     !job.end &&
       current &&
       !isCurrent &&
-      h("p", { key: "behind" }, `It waits for ${current.name}, which trains the model now.`),
+      h("p", { key: "behind" }, `It waits for ${current.name}, which has the model now.`),
     !job.end &&
       !led &&
       h(
@@ -75,6 +75,13 @@ function view(view) {
       ? h("p", { key: "dropped" }, `Its model ${model} was dropped.`)
       : h("p", { key: "episodes" }, h("a", { href: `#/episodes/${job.job}` }, "Its episodes")),
     !job.end && view.session.may_act && stop(job),
+  ];
+  if (isEvaluation(job)) {
+    const result = job.evaluations.length ? scores(job, []) : empty("It has no scores.");
+    return [opening, section("Scores", result), section("Settings", settings(view, job))];
+  }
+  return [
+    opening,
     section(
       "Does it learn?",
       learned.length > 0 &&
@@ -88,11 +95,11 @@ function view(view) {
       loud.map((text) => h("p", { key: text }, sign("look"), ` ${text}`)),
       run.length > 1
         ? rewards(view, [job, ...compared(view, job)])
-        : job.steps > 1
-          ? lacking(model)
+        : job.steps > job.first_step + 1
+          ? lacking(job)
           : empty("The curve begins with the second step."),
       run.length > 1 && comparison(view, job),
-      scores(job, sets),
+      scores(job, laterEvaluations(knownJobs(view)).get(job.job) ?? []),
     ),
     section(
       "What is the bottleneck?",
@@ -105,23 +112,45 @@ function view(view) {
       led?.ledger?.single_replica &&
       h("p", { key: "replica", class: "soft" }, "Only the leader stores a replica of the newest weights."),
     servers(view, own),
-    led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1)).job === id && volunteers(view, led.volunteers),
+    led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1))?.job === job.job && volunteers(view, led.volunteers),
     run.length > 1 && section("Is training stable?", h("div", { class: "small-charts" }, health(run))),
     run.length > 1 && means(run),
+    !job.dropped && job.kept.length > 0 && section("What does it keep?", keptVersions(job)),
     section("Settings", settings(view, job)),
   ];
 }
 
-/** Links to the job that this one resumes, and to those that resume it. @param {import("../parts.js").View} view @param {any} job */
+/** Where the job began, and what goes on from it. @param {import("../parts.js").View} view @param {any} job */
 function relatives(view, job) {
   const jobs = knownJobs(view);
-  const parent = job.resumes && (jobs.get(job.resumes.job) ?? job.resumes);
-  const children = [...jobs.values()].filter((other) => other.resumes?.job === job.job);
+  const start = job.resumes ? { ...job.resumes, step: job.first_step } : job.origin;
+  const children = [...jobs.values()].filter((other) => job.submissions.includes(other.resumes?.job));
   const link = (/** @type {any} */ other) => [jobLink(other), other.name !== other.model && ` on ${other.model}`];
+  const verb = isEvaluation(job) ? "evaluates" : job.resumes ? "goes on from" : "began with the weights of";
+  const resumes = job.submissions.length - 1;
+  const resumed = resumes > 0 ? `, and resumed ${resumes > 1 ? `${resumes} times, last ` : ""}at ${clock(job.resumed)}` : "";
   return [
-    parent && h("p", { key: "parent" }, "It resumes ", link(parent), ` after step ${job.resumes.steps}.`),
+    h("p", { key: "submitted" }, `It was submitted at ${clock(job.submitted)}${resumed}.`),
+    start && h("p", { key: "parent" }, `It ${verb} step ${start.step} of `, link(jobWith(jobs, start.job) ?? start), "."),
     children.length > 0 &&
-      h("p", { key: "children" }, "It is resumed by ", children.map((child, i) => [i > 0 && ", ", link(child)]), "."),
+      h("p", { key: "children" }, "Its training is continued by ", children.map((child, i) => [i > 0 && ", ", link(child)]), "."),
+  ];
+}
+
+/** Why a version is kept. @type {Record<string, string>} */
+const KEPT_AS = { base: "start", periodic: "keep_every", recent: "candidate for the peak" };
+
+/** @param {any} job */
+function keptVersions(job) {
+  const reasons = (/** @type {any} */ { kinds, pins, has_optimizer_state }) => [
+    ...kinds.map((/** @type {string} */ kind) => KEPT_AS[kind] ?? kind),
+    ...pins.map((/** @type {string} */ pin) => `pinned as ${pin}`),
+    ...(kinds.length + pins.length ? [] : ["formerly last or peak"]),
+    ...(has_optimizer_state ? ["with its optimizer state"] : []),
+  ];
+  return [
+    facts(job.kept.map((/** @type {any} */ kept) => [`Step ${kept.step}`, reasons(kept).join(", ")])),
+    h("p", { class: "soft", key: "size" }, `Deleting the job frees ${bytes(job.size_bytes)}, besides its episodes.`),
   ];
 }
 
@@ -251,7 +280,7 @@ function episodeMeans(stats, ends) {
 
 /** Curves of the completions' lengths, of the agent's metrics and of the parts of its rewards. @param {any[]} run */
 function means(run) {
-  const x = run.map((step) => step.number);
+  const x = run.map(({ step }) => step);
   /** @type {Map<string, (number | null)[]>} */
   const all = new Map();
   const ends = Object.keys(ENDS).filter((end) => run.some(({ metrics }) => metrics?.episode_stats?.ends[end]));
@@ -288,7 +317,7 @@ function means(run) {
 
 /** @param {any[]} run */
 function health(run) {
-  const x = run.map((step) => step.number);
+  const x = run.map(({ step }) => step);
   // A step that trained nothing measured nothing: its zeros would look like a collapse.
   const measured = run.map((step) => (step.metrics?.trained_tokens ? step.metrics : null));
   if (measured.filter(Boolean).length < 2) return empty("Fewer than two steps have trained.");

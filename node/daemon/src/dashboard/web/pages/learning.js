@@ -2,9 +2,10 @@
 
 import { chart } from "../chart.js";
 import { h } from "../dom.js";
-import { evaluatedWhen, mean, unusualEnds } from "../facts.js";
+import { evaluatedWhen, mean, progress, unusualEnds } from "../facts.js";
+import { clock } from "../format.js";
 import { empty } from "../parts.js";
-import { ancestry, jobLabel, knownJobs, runSteps } from "../runs.js";
+import { ancestry, bestEvaluation, jobLabel, jobLink, knownJobs, runSteps } from "../runs.js";
 
 /** Steps on each side of one whose mean makes its point of the curve. */
 const AROUND = 4;
@@ -25,7 +26,7 @@ function segments(view, chosen) {
   /** @type {Map<any, number>} */
   const ends = new Map();
   for (const { job, end } of chosen.flatMap((job) => ancestry(jobs, job))) ends.set(job, Math.max(end, ends.get(job) ?? 0));
-  return [...ends].map(([job, end]) => ({ job, steps: runSteps(view, job).filter((step) => step.number <= end) }));
+  return [...ends].map(([job, end]) => ({ job, steps: runSteps(view, job).filter(({ step }) => step <= end) }));
 }
 
 /**
@@ -35,9 +36,9 @@ function segments(view, chosen) {
 function curve({ job, steps }, measure, len, around) {
   /** @type {(number | null)[]} */
   const values = Array(len).fill(null);
-  for (const step of steps) values[step.number - 1] = measure(step.metrics ?? {}) ?? null;
+  for (const step of steps) values[step.step - 1] = measure(step.metrics ?? {}) ?? null;
   const points = values.map((value, i) => {
-    if (value === null || i < (job.resumes?.steps ?? 0)) return null;
+    if (value === null || i < job.first_step) return null;
     const near = values.slice(Math.max(0, i - around), i + around + 1).filter((v) => v !== null);
     return near.length < NEAR_MIN ? { mean: value, half: 0 } : mean(near);
   });
@@ -46,15 +47,15 @@ function curve({ job, steps }, measure, len, around) {
 }
 
 /**
- * A curve for each job. That of a resumed job begins on its parent's.
+ * A curve for each job. That of a fork begins on its parent's.
  * @param {Segment[]} all @param {Measure} measure @param {number} len @param {number} around
  */
 function curvesByJob(all, measure, len, around) {
   const jobs = all.map((segment) => segment.job);
   const curves = all.map((segment) => ({ label: jobLabel(segment.job, jobs), values: curve(segment, measure, len, around).values }));
-  jobs.forEach(({ resumes }, i) => {
-    const parent = curves[jobs.findIndex((job) => job.job === resumes?.job)];
-    if (parent && resumes.steps > 0 && resumes.steps <= len) curves[i].values[resumes.steps - 1] = parent.values[resumes.steps - 1];
+  jobs.forEach(({ resumes, first_step: first }, i) => {
+    const parent = curves[jobs.findIndex((job) => job.submissions.includes(resumes?.job))];
+    if (parent && first > 0 && first <= len) curves[i].values[first - 1] = parent.values[first - 1];
   });
   return curves;
 }
@@ -62,7 +63,7 @@ function curvesByJob(all, measure, len, around) {
 /** One job has its task sets in one chart, and several jobs get a chart for each set. @param {import("../parts.js").View} view @param {any[]} chosen */
 export function rewards(view, chosen) {
   const all = segments(view, chosen);
-  const len = Math.max(...all.map(({ steps }) => steps.at(-1)?.number ?? 0));
+  const len = Math.max(...all.map(({ steps }) => steps.at(-1)?.step ?? 0));
   const x = Array.from({ length: len }, (_, i) => i + 1);
   const own = runSteps(view, chosen[0]);
   const sets = [...new Set(own.flatMap((step) => Object.keys(step.metrics?.reward ?? {})))].sort();
@@ -95,15 +96,32 @@ function titled(drawing) {
   return h("figure", { key: drawing.name }, h("figcaption", null, h("strong", null, drawing.name)), chart(drawing));
 }
 
-/** @param {any} job @param {string[]} sets */
-export function scores(job, sets) {
-  const evaluations = job.evaluations ?? [];
-  if (!evaluations.length)
-    return h(
-      "p",
-      { class: "soft", key: "none" },
-      "Held-out tasks: not measured. To measure them, add [evaluate] to the job file.",
-    );
+/** A job's own scores, and those that later evaluations gave its versions. @param {any} job @param {any[]} later */
+export function scores(job, later) {
+  const own = job.evaluations;
+  return [
+    own.length
+      ? scoresTable(job.group_size ? "Reward on held-out tasks" : "Held-out transcripts", own, (evaluation) => [
+          evaluatedWhen(evaluation.step),
+          own.length > 1 && evaluation === bestEvaluation(job) && " (best)",
+        ])
+      : h("p", { class: "soft", key: "none" }, "Held-out tasks: not measured. To measure them, add [evaluate] to the job file."),
+    later.length > 0 &&
+      scoresTable(
+        "Later evaluations",
+        later.map((other) => ({ scores: other.evaluations[0]?.scores ?? {}, other })),
+        ({ other }) => [
+          evaluatedWhen(other.origin.step),
+          h("div", null, jobLink(other), `, ${clock(other.submitted)}`),
+          other.end !== "finished" && h("div", { class: "wraps" }, progress(other, null)),
+        ],
+      ),
+  ];
+}
+
+/** @param {string} caption @param {any[]} evaluations @param {(evaluation: any) => import("../dom.js").Child} when */
+function scoresTable(caption, evaluations, when) {
+  const sets = [...new Set(evaluations.flatMap((evaluation) => Object.keys(evaluation.scores)))].sort();
   const cell = (/** @type {any} */ score) =>
     [
       score?.samples && `${score.mean.toFixed(3)} ± ${score.ci95.toFixed(3)}`,
@@ -114,18 +132,17 @@ export function scores(job, sets) {
       .filter(Boolean)
       .join(", ") || "not measured";
   const ends = (/** @type {any} */ score) => h("div", { class: "soft wraps" }, unusualEnds(score?.episode_stats));
-  const best = evaluations.length > 1 && evaluations.find((/** @type {any} */ e) => e.version === job.best);
-  const row = (/** @type {any} */ e) =>
+  const row = (/** @type {any} */ e, /** @type {number} */ key) =>
     h(
       "tr",
-      { key: JSON.stringify(e.phase) },
-      h("th", { scope: "row" }, evaluatedWhen(job, e.phase) + (e === best ? " (best)" : "")),
+      { key },
+      h("th", { scope: "row" }, when(e)),
       sets.map((set) => h("td", { key: set, class: "right", "data-label": set }, cell(e.scores[set]), ends(e.scores[set]))),
     );
   return h(
     "table",
-    { key: "scores", class: "narrow" },
-    h("caption", null, job.group_size ? "Reward on held-out tasks" : "Held-out transcripts"),
+    { key: caption, class: "narrow" },
+    h("caption", null, caption),
     h(
       "thead",
       null,

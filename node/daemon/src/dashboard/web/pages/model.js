@@ -5,13 +5,26 @@ import { terms } from "../facts.js";
 import { clock, count, short, span, version } from "../format.js";
 import { lacking, steps } from "../history.js";
 import { empty, facts, headline, section } from "../parts.js";
+import { jobLink } from "../runs.js";
 import { table } from "../table.js";
 
 export const model = {
   title: "Models",
-  paths: (/** @type {string[]} */ [name]) => (name ? ["status", `leader/${name}`, "models"] : ["models"]),
+  paths: (/** @type {string[]} */ [name]) => (name ? ["status", `leader/${name}`, "models"] : ["status", "models"]),
   view: (/** @type {import("../parts.js").View} */ view) => (view.args[0] ? one(view, view.args[0]) : all(view)),
 };
+
+/** A step with a link to its job. @param {any} status of a model @param {{ model: string, job: string, step: number }} at */
+function stepOfJob(status, { model, job, step }) {
+  const name = status?.jobs?.find((/** @type {any} */ other) => other.job === job)?.name;
+  return [`step ${step} of `, jobLink({ model, job, name })];
+}
+
+/** The weights that a model serves, which only its servers know. @param {any} status */
+function served(status) {
+  if (status?.served) return stepOfJob(status, status.served);
+  return status?.version === 0 ? "its first weights" : "not known here";
+}
 
 /** @param {import("../parts.js").View} view */
 function all(view) {
@@ -22,6 +35,7 @@ function all(view) {
       empty("The first job brings one.", "`starling job submit job.toml` starts it."),
     ];
   }
+  const statuses = new Map(view.told("status")?.models.map((/** @type {any} */ m) => [m.model, m]));
   const without = models.filter((/** @type {any} */ m) => !m.leader);
   const text = without.length
     ? `${count(without.length, "model")} without a leader.`
@@ -39,7 +53,7 @@ function all(view) {
           cell: (m) => h("a", { href: `#/model/${encodeURIComponent(m.model)}` }, m.model),
           by: (m) => m.model,
         },
-        { title: "Version", cell: (m) => version(m.version), by: (m) => m.version ?? -1, right: true },
+        { title: "Serves", cell: (m) => served(statuses.get(m.model)) },
         {
           title: "Leader",
           cell: (m) => (m.leader ? h("code", null, short(m.leader)) : "none now"),
@@ -68,8 +82,10 @@ function one(view, name) {
       headline({ tone: "look", text: `No model of the mesh is called ${name}.` }),
       h("a", { href: "#/model" }, "All models"),
     ];
-  const history = steps(name, known.version, 0, view.redraw);
-  const past = terms(history);
+  const source = { model: name, version: known.version };
+  const history = steps(source, view.redraw);
+  // A restart from other weights has a record too, which is no step of a job.
+  const past = terms(history.filter(({ step }) => step > 0));
   const leads = led?.leader ?? here?.leader;
   const since = past[0] && past[0].term === led?.term ? `, and committed its first step at ${clock(past[0].from)}` : "";
   const text = led ? `Node ${short(leads)} leads ${name}${since}.` : `${name} has no leader that responds.`;
@@ -78,7 +94,7 @@ function one(view, name) {
     section(
       "Leader and voters",
       facts([
-        ["Version", version(led?.version ?? known.version)],
+        ["Serves", served(led ?? here)],
         ["Term", version(led?.term ?? here?.term)],
         [
           "Voters",
@@ -104,15 +120,15 @@ function one(view, name) {
             words: (term) => `term ${version(term.term)}`,
             columns: [
               { title: "Term", cell: (term) => version(term.term) },
-              { title: "First step", cell: (term) => `version ${term.first}, ${clock(term.from)}` },
+              { title: "First step", cell: (term) => [stepOfJob(led ?? here, { ...term.first, model: name }), `, ${clock(term.from)}`] },
               { title: "Last step", cell: (term) => clock(term.to) },
               { title: "Length", cell: (term) => span(term.to - term.from), right: true },
               { title: "Steps", cell: (term) => term.steps, right: true },
             ],
           })
-        : known.version
-          ? lacking(name)
-          : empty("No step was committed yet."),
+        : known.version && !history.length
+          ? lacking(source)
+          : empty("None of its jobs has committed a step."),
       past.length > 1 &&
         h(
           "p",

@@ -56,8 +56,8 @@ function line(job) {
     "div",
     { class: "card", key: job.job },
     h("h3", null, h("a", { href: `#/job/${encodeURIComponent(job.model)}/${job.job}` }, name)),
-    h("p", null, sentence(progress(job, job.left_ms)), h("span", { class: "soft" }, ` It trains ${job.model}.`)),
-    job.of !== null && bar(job.steps, job.of, `${name}: ${job.steps} of ${count(job.of, "step")}`),
+    h("p", null, sentence(progress(job, job.left_ms)), h("span", { class: "soft" }, ` It ${job.of === 0 ? "evaluates" : "trains"} ${job.model}.`)),
+    job.of > 0 && bar(job.steps, job.of, `${name}: ${job.steps} of ${count(job.of, "step")}`),
   );
 }
 

@@ -17,9 +17,9 @@ const MAIN = [
   ["Maximum completion tokens", "sampling.max_tokens"],
 ];
 
-/** A job's specification, which is fetched once. @param {import("../parts.js").View} view @param {any} job */
+/** A job's current specification, which is fetched anew after a resume. @param {import("../parts.js").View} view @param {any} job */
 export function spec(view, job) {
-  return kept(view, `spec ${job.job}`, () => {
+  return kept(view, `spec ${job.job} ${job.resumed}`, () => {
     /** @type {{ value?: any, failed?: string }} */
     const read = {};
     get(`data/specs/${job.job}/${encodeURI(job.model)}`)
