@@ -17,7 +17,7 @@ def replacing(folder: Path, data: Path, job: str, exists: Callable[[str], bool])
     """Surrounds an export of `job`. An earlier export gives way if nobody has changed its folder and its job still `exists`."""
     folder = folder.resolve()
     record = data / "python-jobs" / "exports" / hashlib.sha256(os.fsencode(folder)).hexdigest()
-    earlier_job, earlier_files = json.loads(record.read_text()) if record.exists() else (None, None)
+    earlier_job, earlier_files = json.loads(record.read_text()) if record.exists() else ("", {})
     if earlier_files and earlier_files == _files_of(folder) and exists(earlier_job):
         former = Path(tempfile.mkdtemp(prefix=f"{folder.name}-former-", dir=folder.parent))
         _move_contents(folder, former)
