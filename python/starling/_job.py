@@ -15,7 +15,7 @@ from typing import Any, Literal
 from ._calls import Caller
 from ._episodes import Episodes
 from ._errors import Error, Notices, notify
-from ._exports import replacing
+from ._exports import export_over
 from ._failures import FailurePolicy
 from ._job_file import MeshName
 from ._loop import function_arguments
@@ -186,7 +186,7 @@ class Job:
         """Writes weights for transformers, or with `adapter` LoRA adapters for PEFT. `format="gguf"` writes either for llama.cpp.
 
         `version` is a step's number, `"best"`, `"peak"` or a pin's name. The default is the job's newest step.
-        `folder` must be new, empty, or an unchanged export of a job that still exists, which is then replaced.
+        `folder` must be new, empty, or an unchanged export of a step that its job still keeps, which is then replaced.
         An adapter's base model is written beside it, unless the Hub has that model or you pass `base=False`.
         With `thank_volunteers`, the model card lists the volunteers that have a name.
         """
@@ -194,9 +194,7 @@ class Job:
         options += ["--no-base"] if adapter and not base else []
         options += ["--thank-volunteers"] if thank_volunteers else []
         path = Path(folder).expanduser().absolute()
-        options += ["--", self._versioned(version)]
-        with replacing(path, self._node.data, self.id, lambda earlier: any(job["job"] == earlier for job in listed_jobs(self._node))):
-            self._node.command("checkpoint", "export", "--out", str(path), *options)
+        export_over(path, self._node, self.id, [*options, "--", self._versioned(version)])
         return path
 
     def pin(self, name: str, version: int | str | None = None) -> None:

@@ -296,7 +296,7 @@ class Results(Case):
 class Exports(Case):
     def test_an_export_replaces_an_earlier_one_unless_that_would_lose_something(self):
         folder = self.out / "trained"
-        first, second = (self.train(transcripts=SEVENS, trainer=LORA, steps=steps).wait() for steps in (1, 2))
+        first, second = (self.train(transcripts=SEVENS, trainer=LORA, steps=steps, keep_every=0).wait() for steps in (1, 2))
         first.export(folder, adapter=True)
         self.assertRaisesRegex(starling.Error, "version: expected", second.export, folder, version=99)
         self.assertTrue((folder / "adapter_model.safetensors").exists())
@@ -304,6 +304,10 @@ class Exports(Case):
         self.assertEqual(weights(second.export(folder)), expected)
         self.assertEqual(sorted(path.name for path in self.out.iterdir()), ["other", "trained"])
         self.assertFalse((folder / "adapter_model.safetensors").exists())
+
+        # Later steps displace this version, so its export may be all that is left of it.
+        passing = second.export(self.out / "passing", version=1)
+        self.assertRaisesRegex(starling.Error, "is not empty", second.export, passing)
 
         (folder / "notes.txt").write_text("mine")
         self.assertRaisesRegex(starling.Error, "is not empty", first.export, folder)
