@@ -207,7 +207,7 @@ class Failover(Case):
                     leaders[0].process.kill()
                 return number % 3
 
-            starling.attach(job, agent=agent, concurrency=1, data=client.data).wait()
+            starling.attach(job, agent=agent, concurrency=1, change_functions=True, data=client.data).wait()
 
         def weights(model):
             out = self.out / model

@@ -151,7 +151,7 @@ class OneServer(Case):
         job.stop()
         starling.drop_model("dropped-teacher", data=NODE["data"])
         until(lambda: "dropped-teacher" not in models())
-        self.assertRaisesRegex(starling.Error, 'no model "dropped-teacher"', starling.resume, job, steps=1, fork="untaught", reward=[])
+        self.assertRaisesRegex(starling.Error, "dropped-teacher was dropped", starling.resume, job, steps=1, fork="untaught", reward=[])
         self.assertNotIn("untaught", models())
 
     def test_the_version_before_a_collapse_is_kept_at_the_defaults(self):

@@ -335,6 +335,8 @@ class Pool(Case):
         for number, last_version in enumerate((3, 7)):
             job = server.command("job", "submit", self.out / "job.toml")["job"]
             if number == 0:
+                # A volunteer begins only while a job runs, and this one could end before it is announced.
+                until(lambda: "serving model=pooled version=0" in volunteer.log.read_text())
                 server.command("agent", "deploy", self.out / "agent", "--model", "pooled")
             self.assertEqual([step.number for step in starling.attach(job, data=server.data)], [1, 2, 3])
             until(lambda version=last_version: f"serving model=pooled version={version}" in volunteer.log.read_text())

@@ -29,7 +29,7 @@ class Groups(Case):
                 time.sleep(0.1)
                 return [-1, -2, None]
 
-            return [step.reward for step in starling.attach(job, reward=ranks, concurrency=1)]
+            return [step.reward for step in starling.attach(job, reward=ranks, concurrency=1, change_functions=True)]
 
         job = self.train(tasks=ROWS, reward=correct, group_size=3, groups_per_step=4, steps=3)
         with concurrent.futures.ThreadPoolExecutor() as pool:

@@ -176,6 +176,7 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         (&post, "/jobs/episodes", vec![], json!({ "job": job })),
         (&post, "/jobs/{job}/stop", vec![("job", job.as_str())], json!({})),
         (&post, "/jobs/{job}/resume", vec![("job", job.as_str())], json!({ "steps": 1 })),
+        (&post, "/jobs/{job}/delete", vec![("job", job.as_str())], json!({})),
         (&post, "/dashboard", vec![], json!({ "read_only": true })),
         (&get, "/pause", vec![], json!({})),
         (&post, "/pause", vec![], json!({ "for_ms": 1000 })),

@@ -29,7 +29,7 @@ const POLL: Duration = Duration::from_millis(10);
 pub type Pipes = (Option<ChildStdin>, Option<ChildStdout>, Option<ChildStderr>);
 
 /// The bytes in a child's standard input that it has not read; `None` where the system does not tell the writer.
-#[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
+#[cfg_attr(not(target_os = "linux"), expect(unused_variables, reason = "only Linux tells the writer"))]
 #[must_use]
 pub fn unread_bytes(input: &tokio::process::ChildStdin) -> Option<usize> {
     cfg_select! {
