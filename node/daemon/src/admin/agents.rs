@@ -111,7 +111,9 @@ fn which_of(models: &[ModelName]) -> String {
 
 /// Puts the archive where clients look for it, before the log names it.
 async fn spread(core: &NodeCore, model: &ModelName, bundle: &Bundle) -> Result<(), AdminError> {
-    let others: Vec<_> = core.models().sources_of(model).into_iter().filter(|n| *n != core.node()).collect();
+    // A volunteer's copy does not count, and it may not read the archive before the log names it.
+    let mut others = core.models().sources_of(model);
+    others.retain(|node| *node != core.node() && core.invited().has_for(model, *node));
     let archive = || vec![bundle.archive.clone()];
     if others.is_empty() {
         // The other servers may only seem to be gone.
