@@ -19,8 +19,9 @@ HEAD = """# Python package
 """
 SETTINGS_HEAD = """## Settings
 
-These types are in `starling.settings`.
-[The job file](job-file.md) and [Algorithms](../training/algorithms.md#parts) explain their keys, with the defaults and limits.
+The types whose names end in `Settings` are in `starling.settings`, so that editors can complete and check their keys.
+They are ordinary dicts with the keys of [the job file](job-file.md), and a key that is `None` keeps its default.
+The signatures above also use these aliases:
 """
 SECTIONS = {
     "Training": "train preview attach resume evaluate jobs install_engines copy_model drop_model where TaskSet Job Step Evaluation Preview",
@@ -106,12 +107,6 @@ def entry(name: str, definitions: dict[str, ast.ClassDef | ast.FunctionDef]) -> 
     return blocks
 
 
-def settings_entry(definition: ast.ClassDef, definitions: dict[str, ast.ClassDef | ast.FunctionDef]) -> list[str]:
-    """The keys with their types only, because job-file.md has their meanings."""
-    keys = [f"{name}: {annotation}\n".replace("`", "") for name, annotation, _ in attributes(definition, definitions)]
-    return [f"### {definition.name}\n", *described(definition), *inherited(definition, definitions), f"```python\n{''.join(keys)}```\n"]
-
-
 def page() -> str:
     modules = {file.name: ast.parse(file.read_text(encoding="utf-8")) for file in sorted(PACKAGE.glob("*.py"))}
     statements = [statement for module in modules.values() for statement in module.body]
@@ -125,11 +120,8 @@ def page() -> str:
     for title, names in SECTIONS.items():
         blocks += [f"## {title}\n", *(block for name in names.split() for block in entry(name, definitions))]
     settings = modules["settings.py"].body
-    aliases = [code(it) for it in settings if isinstance(it, ast.Assign) and not code(it).startswith("_")]
+    aliases = [code(it) for it in settings if isinstance(it, ast.Assign) and code(it.value).startswith("Union[")]
     blocks += [SETTINGS_HEAD, "```python\n" + "\n".join(aliases) + "\n```\n"]
-    tables = [it for it in settings if isinstance(it, ast.ClassDef) and not it.name.startswith("_")]
-    for definition in sorted(tables, key=lambda it: it.name != "JobSettings"):
-        blocks += settings_entry(definition, definitions)
     return "\n".join(blocks)
 
 

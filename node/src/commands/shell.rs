@@ -69,19 +69,32 @@ fn write_pages(command: &clap::Command, folder: &Path) -> anyhow::Result<usize> 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use starling_daemon::config::args::RunArgs;
 
     const HEAD: &str = "# Commands\n\nThis page has the `--help` of every command, and `make reference` generates it.\n\
         `--data` and `--json` work after any command.\n";
+    const SHARED_OPTIONS: &str = "\nIt also takes the options of [`starling node run`](#starling-node-run).\n";
+
+    /// Hides `arg` if it is an option of `node run`, so that the page lists it only there.
+    fn hide_shared(arg: clap::Arg) -> clap::Arg {
+        let run = RunArgs::augment_args(clap::Command::new("run"));
+        let is_shared = run.get_arguments().any(|option| option.get_id() == arg.get_id());
+        if is_shared { arg.hide(true) } else { arg }
+    }
 
     fn section(command: &clap::Command, path: &str) -> String {
         let plain =
             command.clone().bin_name(path).term_width(100).disable_help_flag(true).disable_help_subcommand(true);
+        let (plain, note) = match path {
+            "starling join" | "starling doctor" => (plain.mut_args(hide_shared), SHARED_OPTIONS),
+            _ => (plain, ""),
+        };
         let help = plain.mut_args(|arg| arg.hide_env_values(true)).render_long_help().to_string();
         let help: Vec<_> = help.trim_end().lines().map(str::trim_end).collect();
         let level = if path.matches(' ').count() < 2 { "##" } else { "###" };
         let below = command.get_subcommands().filter(|below| !below.is_hide_set());
         let below: String = below.map(|below| section(below, &format!("{path} {}", below.get_name()))).collect();
-        format!("\n{level} {path}\n\n```text\n{}\n```\n{below}", help.join("\n"))
+        format!("\n{level} {path}\n\n```text\n{}\n```\n{note}{below}", help.join("\n"))
     }
 
     #[test]
