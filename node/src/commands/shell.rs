@@ -87,6 +87,8 @@ mod tests {
             command.clone().bin_name(path).term_width(100).disable_help_flag(true).disable_help_subcommand(true);
         let (plain, note) = match path {
             "starling join" | "starling doctor" => (plain.mut_args(hide_shared), SHARED_OPTIONS),
+            // Each of its commands has a section below.
+            _ if path != "starling" && command.has_subcommands() => (plain.help_template("{about}"), ""),
             _ => (plain, ""),
         };
         let help = plain.mut_args(|arg| arg.hide_env_values(true)).render_long_help().to_string();
