@@ -86,8 +86,9 @@ impl Hosting {
     /// for it.
     pub(super) async fn measure(self: Arc<Self>, model: ModelName, trainer: TrainerSpec) {
         let _one_at_a_time = self.measuring.lock().await;
-        let Some(hosted) = self.get(&model) else { return };
-        let size = ModelSize::of(&hosted.config, &hosted.base);
+        // The engine is not kept, so that it can be unloaded meanwhile.
+        let Some((config, base)) = self.get(&model).map(|hosted| (hosted.config, hosted.base)) else { return };
+        let size = ModelSize::of(&config, &base);
         let memory = |others_bytes| self.compute.training_memory(ModelSize { others_bytes, ..size }, &trainer);
         let is_tight = memory(0).is_ok_and(|alone| alone.fits())
             && memory(self.others_bytes(&model)).is_ok_and(|shared| !shared.fits_twice());
@@ -100,7 +101,7 @@ impl Hosting {
         let fitness = tokio::select! {
             biased;
             () = until_paused(self.paused.receiver()) => return, // measured when the model is loaded again
-            fitness = measure(&self.compute, size, hosted.base.clone(), &trainer, alone.clone()) => fitness,
+            fitness = measure(&self.compute, size, base.clone(), &trainer, alone.clone()) => fitness,
         };
         tracing::info!(%model, ?fitness, "the device was measured");
         // A job that began meanwhile may have found the device too small.

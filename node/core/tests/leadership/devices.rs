@@ -210,12 +210,14 @@ pub(super) struct Bounded {
     capacity: u64,
     /// Each engine has a clone.
     engines: Arc<()>,
+    most_engines: Arc<AtomicUsize>,
     pub(super) most_copies: Arc<AtomicUsize>,
 }
 
 impl Bounded {
     pub(super) fn new(inner: Arc<dyn Compute>, capacity: u64) -> Arc<Self> {
-        Arc::new(Self { inner, capacity, engines: Arc::default(), most_copies: Arc::default() })
+        let (engines, most_engines, most_copies) = Default::default();
+        Arc::new(Self { inner, capacity, engines, most_engines, most_copies })
     }
 
     fn load_one_more(&self) {
@@ -247,6 +249,10 @@ impl Compute for Bounded {
         _: PolicyVersion,
         _: starling_compute::Outlook,
     ) -> Result<Arc<dyn Engine>, ComputeError> {
+        // The maximum is checked, so that a later attempt cannot hide the fault.
+        self.most_engines.fetch_max(Arc::strong_count(&self.engines), Ordering::Relaxed);
+        let most = self.most_engines.load(Ordering::Relaxed) as u64;
+        assert!(most <= self.capacity, "an engine has started before its predecessor had freed its memory");
         self.load_one_more();
         Ok(Arc::new(self.clone()))
     }
