@@ -69,7 +69,7 @@ impl Inbound for Dispatch {
                 None => Err(InboundError::Unavailable("it is paused, drains, or is not in the model's group".into())),
             },
             Request::Scoring(call) => {
-                Ok(encode(&core.hosting().on_score(services, from, call, core.refuses_work()).await).into())
+                Ok(encode(&core.hosting().on_score(from, call, core.refuses_work()).await).into())
             }
         }
     }
@@ -91,7 +91,7 @@ impl Inbound for Dispatch {
                 decode("generate request", &first, FRAME_LEN_BYTES_MAX).map_err(|e| failed(false, &e))?;
             let permitted = core.groups().permit(from, Action::Generate, Some(&request.model));
             permitted.map_err(|denied| failed(denied.is_pending, &denied))?;
-            core.hosting().generate(core.services(), from, request, (&mut *send, &mut *recv)).await
+            core.hosting().generate(from, request, (&mut *send, &mut *recv)).await
         };
         if let Err(failed) = served.await {
             let _ = send.send(encode(&failed).into()).await;

@@ -202,9 +202,6 @@ impl NodeCore {
             verifier.clone(),
             shutdown.clone(),
         );
-        let trainers = Arc::default();
-        let hosting =
-            Hosting::new(blobs.clone(), signer.clone(), config.compute.clone(), Arc::clone(&trainers), config.mirror);
         let clock = config.clock;
         let pause = watch::channel(None).0;
         let services = Services {
@@ -221,6 +218,15 @@ impl NodeCore {
             pause,
         };
         let maintenance = Maintenance::start(services.clone(), config.maintenance, shutdown.clone());
+        let (compute, trainers) = (config.compute.clone(), Arc::default());
+        let hosting = Hosting::start(
+            services.clone(),
+            signer.clone(),
+            compute,
+            Arc::clone(&trainers),
+            config.mirror,
+            shutdown.clone(),
+        );
         let context = LeaderContext {
             services: services.clone(),
             compute: config.compute,
@@ -519,7 +525,7 @@ impl NodeCore {
     /// Has a server follow `model` from now on, as far as its permissions let it.
     fn serve(&self, model: &ModelName) {
         if self.has(Role::Server) && self.followed.lock().insert(model.clone()) {
-            let serve = self.hosting.clone().serve(self.services.clone(), model.clone());
+            let serve = self.hosting.clone().serve(model.clone());
             drop(spawn(self.shutdown.clone().run_until_cancelled_owned(serve)));
         }
     }

@@ -6,7 +6,7 @@
 use starling_compute::ModelNeed;
 use starling_protocol::job::TrainerSpec;
 use starling_protocol::{ModelName, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// A server that has so many models loaded keeps no further one that is not in use.
 pub(super) const LOADED_MAX: usize = 16;
@@ -66,6 +66,12 @@ pub(super) struct Admitted {
     pub(super) needs: Vec<ModelNeed>,
     /// Why a needed model is not among `needs`, or is there without the trainer of its job.
     pub(super) waits: BTreeMap<ModelName, String>,
+}
+
+/// The models of all running jobs, with their partners and helpers.
+pub(super) fn needed_by_jobs(claims: &[Claim]) -> BTreeSet<ModelName> {
+    let jobs = claims.iter().filter_map(|claim| Some((&claim.model, claim.job.as_ref()?)));
+    jobs.flat_map(|(own, job)| job.helpers.iter().chain(&job.partners).chain([own])).cloned().collect()
 }
 
 /// Jobs that can only make progress together, and their models on this server.

@@ -1,20 +1,22 @@
 //! A model that this server could load, and the claim that follows from its state and its requests.
 
-use super::admission::{Claim, Demand, JobClaim, Training};
+use super::admission::{Admitted, Claim, Demand, JobClaim, LOADED_MAX, Training};
 use super::fitness::trainer_of;
 use super::following::Duty;
+use super::model::Phase;
 use crate::services::Services;
 use crate::watch;
 use starling_checkpoint::processor;
-use starling_compute::{Compute, ModelNeed, Outlook};
+use starling_compute::{Compute, DevicePermit, ModelNeed, Outlook};
 use starling_protocol::codec::encode;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::judge::{JudgeModel, JudgedBy};
 use starling_protocol::manifest::Content;
 use starling_protocol::role::RoleSpec;
 use starling_protocol::{Hash, JobId, ModelName, Timestamp};
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 use std::time::Duration;
+use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 /// A client that waits for a model asks again within this time.
@@ -24,53 +26,47 @@ const RECENT_FOR: Duration = Duration::from_secs(60);
 /// The small files that an engine reads, besides those of a processor.
 const ENGINE_FILES: [&str; 4] = ["config.json", "generation_config.json", "tokenizer.json", "tokenizer_config.json"];
 
-/// Whether a model is to be in this server's memory.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum LoadDecision {
-    Admitted,
-    /// Nothing needs it here.
-    Unloaded,
-    /// It is needed, and other models have the memory.
-    Waiting(String),
-    /// This server could not even serve it alone.
-    Unfit(String),
+/// A trainer that has memory.
+pub(super) struct Trainer {
+    job: Option<JobId>,
+    /// The sender is the trainer's [`DevicePermit`].
+    pub(super) ended: oneshot::Receiver<()>,
 }
 
 pub(super) struct Candidate {
     model: ModelName,
-    duty: Duty,
+    pub(super) duty: Duty,
     config: Arc<Vec<u8>>,
-    states: watch::Receiver<Arc<ModelState>>,
+    pub(super) states: watch::Receiver<Arc<ModelState>>,
     /// The state that `need`, `unfit` and `job` describe.
-    state: Arc<ModelState>,
+    pub(super) state: Arc<ModelState>,
     /// `None` until the model has weights.
     pub(super) need: Option<ModelNeed>,
     pub(super) unfit: Option<String>,
     job: Option<(JobId, JobClaim)>,
-    pub(super) place: watch::Sender<LoadDecision>,
     /// Whether it is loaded while there is room, also if nothing needs it.
     pub(super) is_kept: bool,
     /// Whether this server now works for another job, and only lets the model's completions end.
-    pub(super) is_draining: bool,
+    pub(super) is_reassigned: bool,
     /// The rank of the adapters that were opened last.
     pub(super) adapter_rank: Option<u32>,
     /// When a job or a request last needed it.
     pub(super) used_at: Option<Instant>,
-    pub(super) requested_at: Option<Instant>,
+    requested_at: Option<Instant>,
     /// Whether the last request could not be served.
     pub(super) is_awaited: bool,
-    /// Whether a trainer asks for memory at this moment.
-    pub(super) is_trainer_offered: bool,
-    /// It lives for as long as the trainer of that job has memory.
-    pub(super) trainer: (Option<JobId>, Weak<()>),
+    /// The reply to a trainer that asks for memory at this moment.
+    pub(super) trainer_request: Option<oneshot::Sender<DevicePermit>>,
+    pub(super) trainer: Option<Trainer>,
 }
 
 impl Candidate {
     pub(super) fn new(
-        (model, duty): (ModelName, Duty),
+        model: ModelName,
+        duty: Duty,
         config: Arc<Vec<u8>>,
         states: watch::Receiver<Arc<ModelState>>,
-        is_kept: bool,
+        services: &Services,
     ) -> Self {
         Self {
             model,
@@ -81,25 +77,32 @@ impl Candidate {
             need: None,
             unfit: None,
             job: None,
-            place: watch::channel(LoadDecision::Unloaded).0,
-            is_kept,
-            is_draining: false,
+            is_kept: has_few_models(services),
+            is_reassigned: false,
             adapter_rank: None,
             used_at: None,
             requested_at: None,
             is_awaited: false,
-            is_trainer_offered: false,
-            trainer: (None, Weak::new()),
+            trainer_request: None,
+            trainer: None,
         }
     }
 
-    /// Takes in the model's newest state.
-    pub(super) fn refresh(&mut self, compute: &dyn Compute) {
-        let state = self.states.get();
+    /// Takes in the model's newest state, and returns whether it is new.
+    pub(super) fn refresh(&mut self, compute: &dyn Compute) -> bool {
+        let (state, had_job) = (self.states.get(), self.job.is_some());
         if Arc::ptr_eq(&state, &self.state) {
-            return;
+            return false;
         }
-        self.state = state.clone();
+        self.describe(&state, compute);
+        self.state = state;
+        if had_job && self.job.is_none() {
+            self.used_at = Some(Instant::now());
+        }
+        true
+    }
+
+    fn describe(&mut self, state: &ModelState, compute: &dyn Compute) {
         let base = state.made_by_adapters().map(|made| &made.base).or(state.weights.as_ref());
         let Some(base) = base.filter(|_| !state.dropped) else {
             (self.need, self.unfit, self.job) = (None, None, None);
@@ -111,12 +114,12 @@ impl Candidate {
             outlook: Outlook {
                 model: Some(self.model.clone()),
                 may_train: self.duty == Duty::Member,
-                lora_rank: trainer_of(&state).lora.map(|lora| lora.rank),
+                lora_rank: trainer_of(state).lora.map(|lora| lora.rank),
             },
             config: self.config.clone(),
             weights_len_bytes: base.len_bytes,
             served_bytes: same_size.as_ref().map_or(base.len_bytes, |need| need.served_bytes),
-            base: can_share_base(&state).then(|| Hash::of(&encode(&(base.hash, files.collect::<Vec<_>>())))),
+            base: can_share_base(state).then(|| Hash::of(&encode(&(base.hash, files.collect::<Vec<_>>())))),
             trainer: None,
             is_idle: false,
         };
@@ -130,16 +133,30 @@ impl Candidate {
         self.need = Some(need);
     }
 
-    pub(super) fn job_id(&self) -> Option<JobId> {
+    fn job_id(&self) -> Option<JobId> {
         self.job.as_ref().map(|(id, _)| *id)
     }
 
-    pub(super) fn has_trainer(&self) -> bool {
-        self.trainer.1.strong_count() > 0
+    /// Returns whether it is the first request in a row that could not be served.
+    pub(super) fn note_request(&mut self, is_served: bool) -> bool {
+        self.requested_at = Some(Instant::now());
+        self.used_at = self.requested_at;
+        !std::mem::replace(&mut self.is_awaited, !is_served) && !is_served
     }
 
-    pub(super) fn is_admitted(&self) -> bool {
-        self.place.get() == LoadDecision::Admitted
+    /// Answers the trainer that asks for memory, if one does.
+    pub(super) fn answer_trainer(&mut self, has_room: bool) {
+        if let Some(reply) = self.trainer_request.take().filter(|_| has_room) {
+            let (permit, ended) = oneshot::channel::<()>();
+            self.trainer = Some(Trainer { job: self.job_id(), ended });
+            let _is_gone = reply.send(Arc::new(permit));
+        }
+    }
+
+    /// Whether its trainer still has memory that is now meant for other models.
+    pub(super) fn is_trainer_departing(&self, services: &Services, admitted: &Admitted) -> bool {
+        let is_displaced = || admitted.waits.contains_key(&self.model) && self.is_led_here(services);
+        self.trainer.as_ref().is_some_and(|trainer| trainer.job != self.job_id() || is_displaced())
     }
 
     /// Whether the mesh wants this server to serve the model.
@@ -150,14 +167,15 @@ impl Candidate {
         }
     }
 
-    pub(super) fn is_led_here(&self, services: &Services) -> bool {
+    fn is_led_here(&self, services: &Services) -> bool {
         services.groups.leadership(&self.model).is_some_and(|view| view.borrow().leader == Some(services.node()))
     }
 
-    pub(super) fn claim(&mut self, services: &Services, has_requests: bool) -> Claim {
+    pub(super) fn claim(&mut self, services: &Services, phase: &Phase) -> Claim {
+        let has_requests = phase.hosted().is_some_and(|hosted| hosted.engine.queue() > 0);
         let is_within = |time| self.requested_at.is_some_and(|at| at.elapsed() < time);
         let is_awaited = self.is_awaited && is_within(AWAITED_FOR);
-        let demand = if self.is_admitted() && (is_awaited || has_requests && self.requested_at.is_some()) {
+        let demand = if phase.is_admitted() && (is_awaited || has_requests && self.requested_at.is_some()) {
             Demand::Busy
         } else if is_awaited {
             Demand::Awaited
@@ -170,20 +188,20 @@ impl Candidate {
         };
         let is_served = self.unfit.is_none() && services.groups.may_serve(&self.model) && self.is_chosen(services);
         let is_assigned = self.job.is_none() || services.is_assigned(&self.model);
-        self.is_draining = !is_assigned && has_requests;
-        let mut need = self.need.clone().filter(|_| is_served && (is_assigned || self.is_draining));
+        self.is_reassigned = !is_assigned && has_requests;
+        let mut need = self.need.clone().filter(|_| is_served && (is_assigned || self.is_reassigned));
         if let Some(ModelNeed { outlook, .. }) = &mut need {
             outlook.lora_rank = outlook.lora_rank.max(self.adapter_rank);
         }
-        Claim { model: self.model.clone(), need, demand, job: self.job_claim(services) }
+        Claim { model: self.model.clone(), need, demand, job: self.job_claim(services, phase) }
     }
 
-    fn job_claim(&self, services: &Services) -> Option<JobClaim> {
+    fn job_claim(&self, services: &Services, phase: &Phase) -> Option<JobClaim> {
         if self.duty == Duty::Guest {
             // An untrusted server knows no more of a job than that it runs, and stays with the one that it serves.
             return services.models.get(&self.model)?.running_job.map(|_| JobClaim {
                 label: format!("the job of {}", self.model),
-                submitted: Timestamp(u64::MAX - u64::from(self.is_admitted())),
+                submitted: Timestamp(u64::MAX - u64::from(phase.is_admitted())),
                 partners: Vec::new(),
                 helpers: Vec::new(),
                 trainer: None,
@@ -191,17 +209,24 @@ impl Candidate {
             });
         }
         let (id, claim) = self.job.as_ref()?;
-        let training = if self.has_trainer() && self.trainer.0 == Some(*id) {
+        let training = if self.trainer.as_ref().is_some_and(|trainer| trainer.job == Some(*id)) {
             Training::Running
         } else if self.is_led_here(services) {
             Training::Due
-        } else if self.is_trainer_offered {
+        } else if self.trainer_request.is_some() {
             Training::Offered
         } else {
             Training::Elsewhere
         };
         Some(JobClaim { training, ..claim.clone() })
     }
+}
+
+/// Whether the mesh has so few models that a server loads them before anything asks for them.
+fn has_few_models(services: &Services) -> bool {
+    let exists = |model: &ModelName| services.groups.state(model).is_some_and(|state| !state.borrow().dropped);
+    services.groups.models().into_iter().filter(exists).nth(LOADED_MAX).is_none()
+        && services.models.list().len() <= LOADED_MAX
 }
 
 /// A job that trains all weights, or merges the adapters of the one before it, is going to replace the base.

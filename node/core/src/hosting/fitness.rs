@@ -1,9 +1,10 @@
 //! Whether and how fast this server trains the models that it serves.
 
+use super::loading::Hosted;
 use super::measure::measure;
+use super::supervisor::Event;
 use super::{Hosting, until_paused};
-use crate::runtime::spawn;
-use starling_compute::{ComputeError, DevicePermit, ModelSize};
+use starling_compute::{Compute, ComputeError, DevicePermit, ModelSize};
 use starling_protocol::ModelName;
 use starling_protocol::control::ModelState;
 use starling_protocol::job::TrainerSpec;
@@ -13,12 +14,11 @@ use std::sync::Arc;
 impl Hosting {
     /// Why this server does not start a trainer for `model` now.
     pub(crate) fn training_obstacle(&self, model: &ModelName) -> Option<String> {
-        self.admit();
-        if let Some(why) = self.memory_wait(model) {
-            return Some(why);
+        if let Some(why) = self.snapshot.borrow().admitted.waits.get(model) {
+            return Some(why.clone());
         }
         let unfit = self.why_unfit(model).map(|why| format!("waiting for a server that can train the model: {why}"));
-        unfit.or_else(|| self.troubles.lock().trainer_pause(model))
+        unfit.or_else(|| self.of_status(model, |status| status.trainer_failures.as_ref()?.trainer_pause()))
     }
 
     /// Whether this server's device can train a model with these settings, once no other job needs it.
@@ -35,57 +35,28 @@ impl Hosting {
     }
 
     /// Lets another server lead for a while.
-    pub(crate) fn note_trainer_failure(&self, model: &ModelName, why: String) {
-        self.troubles.lock().note_trainer_failure(model, why);
-        self.change(|_| ());
+    pub(crate) async fn note_trainer_failure(&self, model: &ModelName, why: String) {
+        self.tell(model, Event::TrainerFailed(why)).await;
     }
 
+    /// The cause with which the last trainer for `model` failed, unless a step has succeeded since.
     pub(crate) fn trainer_failure(&self, model: &ModelName) -> Option<String> {
-        self.troubles.lock().trainer_failure(model).map(str::to_owned)
+        self.of_status(model, |status| status.trainer_failures.as_ref()?.why.lines().next().map(str::to_owned))
     }
 
-    pub(crate) fn note_step(&self, model: &ModelName) {
-        self.troubles.lock().note_step(model);
-    }
-
-    /// Looks again whether the device has room for the running job's trainer: jobs differ in that.
-    pub(super) fn judge_device(self: &Arc<Self>, model: &ModelName, state: &ModelState) {
-        let Some(hosted) = self.get(model) else { return };
-        let trainer = trainer_of(state);
-        let size = ModelSize::of(&hosted.config, &hosted.base);
-        let Ok(memory) = self.compute.training_memory(size, &trainer) else { return };
-        match (hosted.fitness, memory.fits()) {
-            (Fitness::TooSmall, true) => {
-                self.set_fitness(model, Fitness::Unknown, &trainer);
-                drop(spawn(self.clone().measure(model.clone(), trainer)));
-            }
-            (Fitness::Unknown | Fitness::Trains { .. }, false) => {
-                if state.running_job().is_some() {
-                    tracing::warn!(%model, ?memory, "the device is too small for the job's trainer");
-                }
-                self.set_fitness(model, Fitness::TooSmall, &trainer);
-            }
-            (Fitness::TooSmall, false) | (Fitness::Unknown | Fitness::Trains { .. }, true) => {}
+    pub(crate) async fn note_step(&self, model: &ModelName) {
+        // Most steps follow no failure, and need not wait for the supervisor.
+        if self.of_status(model, |status| status.trainer_failures.clone()).is_some() {
+            self.tell(model, Event::Stepped).await;
         }
-    }
-
-    fn set_fitness(&self, model: &ModelName, fitness: Fitness, trainer: &TrainerSpec) {
-        let shortage = self.get(model).filter(|_| fitness == Fitness::TooSmall).map(|hosted| {
-            let size = ModelSize::of(&hosted.config, &hosted.base);
-            let why = self.compute.check_fit(size, Some(trainer)).err();
-            why.map_or_else(|| "its device has too little memory".into(), |why| why.to_string())
-        });
-        self.change(|models| {
-            if let Some(hosted) = models.get_mut(model) {
-                (hosted.fitness, hosted.shortage) = (fitness, shortage);
-            }
-        });
     }
 
     /// Measures how fast this node's device trains `model`, for its record; not while a job trains and leaves no room
     /// for it.
     pub(super) async fn measure(self: Arc<Self>, model: ModelName, trainer: TrainerSpec) {
         let _one_at_a_time = self.measuring.lock().await;
+        // The snapshot may not show the engine yet whose start has led here.
+        self.note_change(&model).await;
         // The engine is not kept, so that it can be unloaded meanwhile.
         let Some((config, base)) = self.get(&model).map(|hosted| (hosted.config, hosted.base)) else { return };
         let size = ModelSize::of(&config, &base);
@@ -104,10 +75,34 @@ impl Hosting {
             fitness = measure(&self.compute, size, base.clone(), &trainer, alone.clone()) => fitness,
         };
         tracing::info!(%model, ?fitness, "the device was measured");
-        // A job that began meanwhile may have found the device too small.
-        if self.get(&model).is_some_and(|h| h.fitness == Fitness::Unknown) {
-            self.set_fitness(&model, fitness, &trainer);
+        self.tell(&model, Event::Measured(fitness, Box::new(trainer))).await;
+    }
+}
+
+impl Hosted {
+    /// Looks whether the device has room for the running job's trainer, as jobs differ in that. Returns whether it has
+    /// room again, and so is to be measured.
+    pub(super) fn judge_device(&mut self, compute: &dyn Compute, model: &ModelName, state: &ModelState) -> bool {
+        let trainer = trainer_of(state);
+        let Ok(memory) = compute.training_memory(ModelSize::of(&self.config, &self.base), &trainer) else {
+            return false;
+        };
+        let had_room = self.fitness != Fitness::TooSmall;
+        if had_room != memory.fits() {
+            if had_room && state.running_job().is_some() {
+                tracing::warn!(%model, ?memory, "the device is too small for the job's trainer");
+            }
+            self.set_fitness(compute, if had_room { Fitness::TooSmall } else { Fitness::Unknown }, &trainer);
         }
+        !had_room && memory.fits()
+    }
+
+    pub(super) fn set_fitness(&mut self, compute: &dyn Compute, fitness: Fitness, trainer: &TrainerSpec) {
+        self.fitness = fitness;
+        self.shortage = (fitness == Fitness::TooSmall).then(|| {
+            let why = compute.check_fit(ModelSize::of(&self.config, &self.base), Some(trainer)).err();
+            why.map_or_else(|| "its device has too little memory".into(), |why| why.to_string())
+        });
     }
 }
 

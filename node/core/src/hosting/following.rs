@@ -4,6 +4,8 @@
 //! the model's group.
 
 use super::Hosting;
+use super::loading::FETCH_AGAIN;
+use super::supervisor::Event;
 use crate::models::LeaderError;
 use crate::services::Services;
 use crate::watch;
@@ -13,6 +15,7 @@ use starling_protocol::status::ModelStatus;
 use starling_protocol::volunteers::{ExcludedCalls, VolunteerState, VolunteerStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{JobId, ModelName, Timestamp};
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::sleep;
@@ -72,23 +75,22 @@ impl Hosting {
     }
 
     /// Serves the newest version of `model` whenever this node may. Never returns.
-    pub(crate) async fn serve(self: Arc<Self>, services: Services, model: ModelName) {
-        let groups = &services.groups;
-        let peers = || services.models.sources_of(&model);
+    pub(crate) async fn serve(self: Arc<Self>, model: ModelName) {
+        let (services, groups) = (&self.services, &self.services.groups);
         loop {
-            let present = duty(&services, &model, None);
+            let present = duty(services, &model, None);
             let following = async {
                 match (present, groups.state(&model)) {
                     (Some(Duty::Member), Some(state)) => {
-                        let files = self.hold_jobs_files(&model, state.clone(), peers);
-                        futures::join!(self.clone().follow((model.clone(), Duty::Member), state, &services), files);
+                        let files = self.hold_jobs_files(&model, state.clone());
+                        futures::join!(self.follow(&model, Duty::Member, state), files);
                     }
                     (Some(Duty::Guest), _) => {
                         let (versions, state) = watch::channel(Arc::default());
                         tokio::select! {
                             biased;
-                            () = ask_for_versions(&self, &services, &model, versions) => {}
-                            () = self.clone().follow((model.clone(), Duty::Guest), state, &services) => {}
+                            () = ask_for_versions(&self, services, &model, versions) => {}
+                            () = self.follow(&model, Duty::Guest, state) => {}
                         }
                     }
                     _ => std::future::pending().await,
@@ -96,18 +98,61 @@ impl Hosting {
             };
             let has_changed = tokio::select! {
                 biased;
-                () = until_changed(&services, &model, present) => true,
+                () = until_changed(services, &model, present) => true,
                 () = Box::pin(following) => false,
-                () = self.supervise() => false,
             };
-            self.candidates.lock().all.remove(&model);
-            self.unload(&model);
-            self.set_unfit(&model, None);
+            self.tell(&model, Event::Unfollowed).await;
             if present.is_some() {
                 groups.published().set(&model, None);
             }
             if !has_changed {
                 sleep(ASK_AGAIN).await;
+            }
+        }
+    }
+
+    /// Tells the supervisor of the model and of each new state, until their sender is gone.
+    async fn follow(&self, model: &ModelName, duty: Duty, mut states: watch::Receiver<Arc<ModelState>>) {
+        let Services { groups, models, blobs, .. } = &self.services;
+        if !groups.may_serve(model) {
+            self.tell(model, Event::Excluded).await;
+        }
+        // A model's name stands for one architecture, so its configuration is read once.
+        let config = loop {
+            let Ok(now) = states.wait_for(|state| state.weights.is_some() && !state.dropped).await else { return };
+            let error = match now.files.get("config.json") {
+                Some(file) => match blobs.fetch(file, &models.sources_of(model)).await {
+                    Ok(config) => break Arc::new(config),
+                    Err(error) => error.to_string(),
+                },
+                None => "model file config.json: missing".to_owned(),
+            };
+            tracing::warn!(%model, %error, "cannot serve yet, trying again");
+            sleep(FETCH_AGAIN).await;
+        };
+        self.tell(model, Event::Followed { duty, config, states: states.clone() }).await;
+        while states.changed().await.is_ok() {
+            self.note_change(model).await;
+        }
+    }
+
+    /// Holds the tasks and agents that `state` names: a node that hosts the model may have to lead it when all others
+    /// are gone, and clients ask it for agents. A task set may take long, so the weights do not wait for this.
+    async fn hold_jobs_files(&self, model: &ModelName, mut state: watch::Receiver<Arc<ModelState>>) {
+        let mut held = BTreeSet::new();
+        loop {
+            let now = state.borrow_and_update().clone();
+            let files = now.task_sets().chain(now.agents.manifests()).filter(|m| !held.contains(&m.hash));
+            for file in files.cloned().collect::<Vec<_>>() {
+                match self.services.blobs.hold(&file, &self.services.models.sources_of(model)).await {
+                    Ok(()) => drop(held.insert(file.hash)),
+                    Err(e) => {
+                        tracing::warn!(%model, error = %e, "this server does not hold a job's tasks or agents yet")
+                    }
+                }
+            }
+            if state.changed().await.is_err() {
+                return;
             }
         }
     }

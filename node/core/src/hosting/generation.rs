@@ -35,11 +35,11 @@ impl Hosting {
     /// The frame that tells the caller why the stream ends early.
     pub(crate) async fn generate(
         &self,
-        services: &Services,
         from: NodeId,
         mut req: Generate,
         (send, recv): (&mut dyn FrameSend, &mut dyn FrameRecv),
     ) -> Result<(), GenerateFrame> {
+        let services = &self.services;
         let refuse = |retryable, reason: String| GenerateFrame::Failed { retryable, reason };
         let _place = match strangers::limit(services, from, &mut req).await? {
             true => match reporting(self.places.take(from), Delay::RequesterLimit, (send, recv)).await {
@@ -50,7 +50,8 @@ impl Hosting {
         };
         // A training episode may outlast its job, and must not keep the model from making room then.
         if req.priority == 0 {
-            self.note_request(&req.model, self.get(&req.model).is_some());
+            let is_served = self.get(&req.model).is_some();
+            self.note_request(&req.model, is_served).await;
         }
         if req.priority > 0 && req.can_move && self.competes_with_trainer(&req.model) {
             let _caller_is_gone = send.send(encode(&GenerateFrame::Progress(Delay::SharedDevice)).into()).await;
@@ -66,7 +67,7 @@ impl Hosting {
             return Ok(());
         }
         let hosted = self.get(&req.model).ok_or_else(|| refuse(true, self.not_served(&req.model)))?;
-        let constraint = hosted.constraints.of(&req, &self.blobs).await?;
+        let constraint = hosted.constraints.of(&req, &services.blobs).await?;
         let mut turn = TurnSoFar::new(&req, hosted.engine.numeric_class());
         let (tokens, mut sampled) = mpsc::channel(req.max_tokens.clamp(1, 1024) as usize + 1);
         let (delays, mut delayed) = mpsc::channel(1);
@@ -149,13 +150,17 @@ impl Hosting {
                         Some(Ok(finish)) => {
                             let end = turn.end(&*self.signer, usize::MAX, finish);
                             let _ = send.send(encode(&end).into()).await;
+                            // The next version may wait for this engine's last completion.
+                            if self.get(&req.model).is_none() {
+                                self.note_change(&req.model).await;
+                            }
                             break;
                         }
                         Some(Err(error)) => {
                             if let ComputeError::Engine(EngineError::Image { reason }) = *error {
                                 return Err(GenerateFrame::ImageRefused(reason));
                             }
-                            self.replace_failed();
+                            self.note_change(&req.model).await;
                             return Err(refuse(true, error.to_string()));
                         }
                     }

@@ -3,7 +3,6 @@
 use super::generation::NO_VISION;
 use super::{Hosting, until_paused};
 use crate::pause::PAUSED;
-use crate::services::Services;
 use starling_compute::{EngineError, ScoreRequest, ScoreSink, TokenScores};
 use starling_protocol::image::ImageId;
 use starling_protocol::wire::{SCORED_TOP_MAX, Scores, ScoringCall, ScoringReply};
@@ -28,13 +27,7 @@ fn refused(retryable: bool, reason: impl ToString) -> ScoringReply {
 
 impl Hosting {
     /// Serves a [`starling_protocol::wire::Service::Scoring`] call. Dropping the future ends the computing.
-    pub(crate) async fn on_score(
-        &self,
-        services: &Services,
-        caller: NodeId,
-        call: ScoringCall,
-        refusal: Option<&str>,
-    ) -> ScoringReply {
+    pub(crate) async fn on_score(&self, caller: NodeId, call: ScoringCall, refusal: Option<&str>) -> ScoringReply {
         if let Some(why) = refusal {
             return refused(true, why);
         }
@@ -44,7 +37,7 @@ impl Hosting {
                     self.score(&model, tokens, from as usize, top).await.map(ScoringReply::Scores)
                 }
                 ScoringCall::ExpandImage { model, image } => {
-                    self.expand(services, caller, &model, image).await.map(ScoringReply::ImageTokens)
+                    self.expand(caller, &model, image).await.map(ScoringReply::ImageTokens)
                 }
             }
         };
@@ -55,16 +48,11 @@ impl Hosting {
         }
     }
 
-    async fn expand(
-        &self,
-        services: &Services,
-        caller: NodeId,
-        model: &ModelName,
-        image: ImageId,
-    ) -> Result<Vec<u32>, ScoringReply> {
-        let _place = if services.invited.has_for(model, caller) { None } else { self.places.take(caller).await };
-        let image = services.rollouts.image(image, &[caller]).await.map_err(|e| refused(true, e))?;
-        self.note_request(model, self.get(model).is_some());
+    async fn expand(&self, caller: NodeId, model: &ModelName, image: ImageId) -> Result<Vec<u32>, ScoringReply> {
+        let _place = if self.services.invited.has_for(model, caller) { None } else { self.places.take(caller).await };
+        let image = self.services.rollouts.image(image, &[caller]).await.map_err(|e| refused(true, e))?;
+        let is_served = self.get(model).is_some();
+        self.note_request(model, is_served).await;
         let hosted = self.get(model).ok_or_else(|| refused(true, self.not_served(model)))?;
         let tokens = hosted.engine.vision().ok_or_else(|| refused(true, NO_VISION))?.expand(image);
         drop(hosted);
@@ -76,7 +64,8 @@ impl Hosting {
 
     async fn score(&self, model: &ModelName, tokens: Vec<u32>, from: usize, top: u8) -> Result<Scores, ScoringReply> {
         // A call without tokens only asks for the model to be loaded.
-        self.note_request(model, !tokens.is_empty() && self.get(model).is_some());
+        let is_served = !tokens.is_empty() && self.get(model).is_some();
+        self.note_request(model, is_served).await;
         if tokens.is_empty() {
             return Err(refused(false, "field `tokens`: expected at least one, got none"));
         }
@@ -94,11 +83,12 @@ impl Hosting {
             is_full: matches!(e, EngineError::Busy { .. }),
         })?;
         let scores = scores.await.map_err(|_dropped| refused(true, "the engine stopped"))?;
-        let scores = scores.map_err(|e| {
-            self.replace_failed();
-            refused(true, e)
-        });
-        let TokenScores { mut logprobs, mut top, next, policy_version } = scores?;
+        // A failed engine must be gone before its successor starts.
+        drop(hosted);
+        if scores.is_err() {
+            self.note_change(model).await;
+        }
+        let TokenScores { mut logprobs, mut top, next, policy_version } = scores.map_err(|e| refused(true, e))?;
         let per_token = top.len() / logprobs.len().max(1);
         let to = logprobs.len().min(from + Scores::places_max(u8::try_from(per_token).unwrap_or(u8::MAX)));
         top.truncate(to * per_token);

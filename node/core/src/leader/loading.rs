@@ -30,6 +30,7 @@ pub(super) fn base_is_new(state: &ModelState, job: &JobState) -> bool {
 /// The reason why this node's device cannot train the job, if it cannot. The node leads all the same where no other
 /// device can.
 pub(super) async fn obstacle(leader: &Leader, state: &ModelState, job: &JobSpec) -> Result<Option<String>, TermError> {
+    leader.context.hosting.note_change(&leader.model).await;
     if let Some(why) = leader.context.hosting.training_obstacle(&leader.model) {
         return Ok(Some(why));
     }

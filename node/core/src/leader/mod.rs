@@ -240,10 +240,10 @@ impl Leader {
                 self.trainer.clone().lock_owned().await
             }
         };
-        let LeaderContext { hosting, services, .. } = &self.context;
+        let hosting = &self.context.hosting;
         let waiting = || self.doing("waiting for the device: the trainer of another job is shutting down");
         hosting.await_departing_trainers(&self.model, waiting).await;
-        let memory = hosting.admit_trainer(services, &self.model, config).ok_or(errors::TermError::Displaced)?;
+        let memory = hosting.admit_trainer(&self.model, config).await.ok_or(errors::TermError::Displaced)?;
         Ok(Arc::new((not_measured, memory, sole)))
     }
 

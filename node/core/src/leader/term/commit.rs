@@ -111,7 +111,7 @@ impl JobRun<'_> {
             open.last_step = shares;
             open.single_replica = single_replica;
         }
-        context.hosting.note_step(&self.leader.model);
+        context.hosting.note_step(&self.leader.model).await;
         self.base_is_new = false;
         self.may_lack_checkpoint = true;
         self.state_has_changed |= stepped.report.changed;

@@ -151,7 +151,7 @@ async fn lead(leader: &Arc<Leader>, intake: &mut mpsc::Receiver<RolloutAnnouncem
                             TermError::TrainerStart(_) | TermError::TrainerFails(ComputeError::NotBuilt(_))
                         ))
                 {
-                    leader.context.hosting.note_trainer_failure(&leader.model, cause.to_string());
+                    leader.context.hosting.note_trainer_failure(&leader.model, cause.to_string()).await;
                 }
                 leader.doing(format!("term {} paused: {why}", view.term));
                 tracing::warn!(model = %leader.model, term = view.term.0, %why, "the leader starts over");
