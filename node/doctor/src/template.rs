@@ -36,7 +36,9 @@ fn judge(model: &ModelName, format: Result<ChatFormat, FormatError>) -> Vec<Outc
         Err(FormatError::Template(cause) | FormatError::Render(cause)) => {
             return vec![fails("the node will not start", cause)];
         }
-        Err(FormatError::File { .. } | FormatError::NoTemplate | FormatError::Encode(_)) => {
+        Err(
+            FormatError::File { .. } | FormatError::NoTemplate | FormatError::Encode(_) | FormatError::TooLong { .. },
+        ) => {
             return vec![unreadable(model)];
         }
     };

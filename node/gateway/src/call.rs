@@ -225,7 +225,7 @@ impl Call {
             started,
             heard: tokio::time::Instant::now(),
         };
-        call.limit(&target.format)?;
+        call.limit(target)?;
         call.start(&target.format).await?;
         call.heard = tokio::time::Instant::now();
         if may_be_refused {
@@ -238,19 +238,19 @@ impl Call {
     }
 
     /// Limits the call's length to the room in the context and in the episode.
-    fn limit(&mut self, format: &ChatFormat) -> Result<(), ApiError> {
-        let context = format.context_len().min(self.request.tokens_max());
+    fn limit(&mut self, target: &Target) -> Result<(), ApiError> {
+        let context = target.format.context_len().min(self.request.tokens_max());
         let room = context.saturating_sub(self.prompt_len);
         if self.prompt_len == 0 {
             let message = "the prompt has no tokens; a completion needs at least one";
             return Err(ApiError::field("context_length_exceeded", "messages", message));
         }
         if room == 0 {
-            if let Some(call) = self.recording.as_ref().map(|recording| &recording.in_flight).or(self.waiting.as_ref())
-            {
-                call.episode().state().history.limit = Some(EpisodeEnd::Context);
-            }
-            return Err(ApiError::overlong(Overlong { prompt_len: self.prompt_len, context_len: context }));
+            return Err(target.refuse(Overlong {
+                prompt_len: self.prompt_len,
+                is_estimate: false,
+                context_len: context,
+            }));
         }
         let room = u32::try_from(room).unwrap_or(u32::MAX);
         let asked = match (&self.recording, self.settings.max_tokens) {

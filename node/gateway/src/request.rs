@@ -3,6 +3,7 @@
 
 mod call_ids;
 mod images;
+mod length;
 mod tools_as_text;
 
 pub(crate) use images::SentImage;

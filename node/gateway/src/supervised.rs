@@ -76,6 +76,18 @@ pub fn tokenize_with(
     line: &str,
     defaults: &RequestDefaults,
 ) -> Result<TokenizedRow, TranscriptError> {
+    of_transcript(format, line, defaults).or_else(skip_if_too_long)
+}
+
+/// One row that is too long to be tokenized does not keep its set from being used.
+fn skip_if_too_long(error: TranscriptError) -> Result<TokenizedRow, TranscriptError> {
+    let TranscriptError::Format(FormatError::TooLong { tokens_max, .. }) = error else { return Err(error) };
+    // Without the row's own length, all such rows are one finding.
+    let why = format!("expected at most {tokens_max} tokens, got more; shorten or split it");
+    Ok(TokenizedRow { notes: [Note::Skipped(why)].into(), ..TokenizedRow::default() })
+}
+
+fn of_transcript(format: &ChatFormat, line: &str, defaults: &RequestDefaults) -> Result<TokenizedRow, TranscriptError> {
     let Row { content, mut notes, unused_columns } = Row::read(line)?;
     if let Some(name) =
         format.image_token().and_then(|_| row::image_column(line).or_else(|| row::image_path_column(line)))
@@ -93,6 +105,7 @@ pub fn tokenize_with(
         Content::Chat { body, answers } => {
             let body = defaults.apply(body);
             let chat = parsed(&body, Some(NOT_IN_TRANSCRIPTS))?;
+            chat.check_len(format, format.text_tokens_max())?;
             let (sequences, of_turns) = turns::tokenize(format, &chat, &answers)?;
             notes.extend(
                 of_turns.into_iter().chain(unread(format, &chat, defaults)).chain(tools_as_text(format, &chat)),
@@ -108,6 +121,15 @@ pub fn tokenize_with(
 /// # Errors
 /// [`TranscriptError`]
 pub fn tokenize_prompt(
+    format: &ChatFormat,
+    line: &str,
+    tools: &[Value],
+    defaults: &RequestDefaults,
+) -> Result<TokenizedRow, TranscriptError> {
+    of_prompt(format, line, tools, defaults).or_else(skip_if_too_long)
+}
+
+fn of_prompt(
     format: &ChatFormat,
     line: &str,
     tools: &[Value],
@@ -145,6 +167,7 @@ pub fn check_prompt_images(format: &ChatFormat, line: &str) -> Result<(), Transc
 
 /// The prompt of a conversation's first completion.
 fn rendered(format: &ChatFormat, chat: &Chat<'_>) -> Result<String, FormatError> {
+    chat.check_len(format, format.text_tokens_max())?;
     let conversation = chat.clone().conversation(format);
     Ok(conversation.prompt(format.render_full(&conversation.messages, &conversation.context, true)?))
 }

@@ -1,5 +1,6 @@
 //! The model that a request asks, and the ids of its prompt.
 
+use crate::api::error::Overlong;
 use crate::api::{ApiError, IgnoredFields, images};
 use crate::call::{Caller, refuse_closed};
 use crate::episode::{Episode, InFlight};
@@ -8,12 +9,14 @@ use crate::gateway::Inner;
 use crate::message_log::LoggedPrompt;
 use crate::request::{Chat, Conversation, Prompt};
 use crate::role_bindings::RoleTarget;
-use crate::text::ChatFormat;
+use crate::text::{ChatFormat, FormatError};
 use axum::http::StatusCode;
 use starling_protocol::assignment::Purpose;
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::image::ImageSpan;
 use starling_protocol::job::Sampling;
 use starling_protocol::timeline::{CallPlan, CanonicalMessage};
+use starling_protocol::wire::FRAME_LEN_BYTES_MAX;
 use starling_protocol::{Hash, ModelName};
 use std::sync::Arc;
 
@@ -21,6 +24,8 @@ pub(crate) const NO_IMAGES: &str =
     "the model takes no images; SmolVLM, Qwen3.5 and Gemma 4 do, if they are imported with their processors";
 /// Root of the timelines of prompts that are no conversation.
 const RAW_ROOT: &[u8] = b"starling: a prompt without a chat template";
+/// `Generate::tokens_max` without a grammar and images: no longer prompt reaches a server, whatever the context is.
+const PROMPT_LEN_MAX: usize = (FRAME_LEN_BYTES_MAX - (4 << 10)) / 5;
 
 #[derive(Debug)]
 pub(crate) struct Recording {
@@ -49,6 +54,8 @@ pub(crate) struct Target {
     pub(crate) format: Arc<ChatFormat>,
     pub(crate) defaults: Sampling,
     pub(crate) greedy: bool,
+    /// Whether prompts are only counted, and so may exceed the context.
+    only_counts: bool,
 }
 
 impl Target {
@@ -66,7 +73,15 @@ impl Target {
                     e.state().last_activity = inner.backend.now();
                     let (model, format) = (model.clone(), inner.backend.chat_format(model).await?);
                     let (defaults, waiting) = (a.sampling, Some(Arc::clone(&e)));
-                    return Ok(Self { caller: Caller::Open, waiting, model, format, defaults, greedy });
+                    return Ok(Self {
+                        caller: Caller::Open,
+                        waiting,
+                        model,
+                        format,
+                        defaults,
+                        greedy,
+                        only_counts: false,
+                    });
                 }
                 // Another route passes a service's requests on before they come here.
                 Some(RoleTarget::Service { .. }) => {
@@ -81,11 +96,45 @@ impl Target {
                 }
             };
             let (model, format, defaults) = (e.assignment.model.clone(), Arc::clone(&e.format), e.assignment.sampling);
-            return Ok(Self { caller: Caller::Episode(e, agent), waiting: None, model, format, defaults, greedy });
+            let caller = Caller::Episode(e, agent);
+            return Ok(Self { caller, waiting: None, model, format, defaults, greedy, only_counts: false });
         }
         let model = ModelName::new(name).map_err(|e| ApiError::invalid("model", e.expected))?;
         let format = inner.backend.chat_format(&model).await?;
-        Ok(Self { caller, waiting: None, model, format, defaults: Sampling::default(), greedy: false })
+        Ok(Self {
+            caller,
+            waiting: None,
+            model,
+            format,
+            defaults: Sampling::default(),
+            greedy: false,
+            only_counts: false,
+        })
+    }
+
+    fn tokens_max(&self) -> usize {
+        if self.only_counts { self.format.text_tokens_max() } else { self.format.context_len().min(PROMPT_LEN_MAX) }
+    }
+
+    /// The error for a prompt that leaves no room for an answer. The caller's episode has reached a limit with it.
+    pub(crate) fn refuse(&self, overlong: Overlong) -> ApiError {
+        if let Some(episode) = self.episode().or(self.waiting.as_ref()) {
+            episode.state().history.limit = Some(EpisodeEnd::Context);
+        }
+        ApiError::overlong(overlong)
+    }
+
+    fn failed(&self, error: FormatError) -> ApiError {
+        match error {
+            FormatError::TooLong { about, tokens_max } if !self.only_counts => {
+                self.refuse(Overlong { prompt_len: about, is_estimate: true, context_len: tokens_max })
+            }
+            other => other.into(),
+        }
+    }
+
+    fn episode(&self) -> Option<&Arc<Episode>> {
+        if let Caller::Episode(episode, _) = &self.caller { Some(episode) } else { None }
     }
 
     /// Finds the tokens of a prompt's images, or takes the images out of it if the model cannot be given any.
@@ -96,7 +145,7 @@ impl Target {
         ignored_fields: &mut IgnoredFields,
     ) -> Result<Expansions, ApiError> {
         let Prompt::Chat(chat) = prompt else { return Ok(Expansions::default()) };
-        let episode = if let Caller::Episode(episode, _) = &self.caller { Some(episode) } else { None };
+        let episode = self.episode();
         let refusal: fn(String) -> ApiError = match self.format.image_token() {
             None => |field| ApiError::unsupported(field, NO_IMAGES),
             Some(_) if episode.is_some_and(|it| it.assignment.has_teacher) => {
@@ -112,6 +161,9 @@ impl Target {
 
     /// The exact ids of a prompt, history as it was sampled.
     pub(crate) fn prepare(&self, inner: &Inner, prompt: Prompt<'_>, images: &Expansions) -> Result<Prepared, ApiError> {
+        if let Prompt::Chat(chat) = &prompt {
+            chat.check_len(&self.format, self.tokens_max()).map_err(|e| self.failed(e))?;
+        }
         let Caller::Episode(episode, agent) = &self.caller else {
             let mut spans = Vec::new();
             return Ok(Prepared { prompt: images.apply(self.encode(prompt)?, 0, &mut spans)?, spans, recording: None });
@@ -176,7 +228,7 @@ impl Target {
             }
         };
         if let Some(text) = suffix {
-            return Ok(format.encode(&conversation.prompt(text))?);
+            return self.encode_text(&conversation.prompt(text));
         }
         plan.discard_history("template rewrites history");
         self.encode_all(conversation)
@@ -184,14 +236,21 @@ impl Target {
 
     fn encode_all(&self, conversation: &Conversation<'_>) -> Result<Vec<u32>, ApiError> {
         let Conversation { messages, context, .. } = conversation;
-        Ok(self.format.encode(&conversation.prompt(self.format.render_full(messages, context, true)?))?)
+        self.encode_text(&conversation.prompt(self.format.render_full(messages, context, true)?))
+    }
+
+    fn encode_text(&self, text: &str) -> Result<Vec<u32>, ApiError> {
+        self.format.encode_within(text, self.tokens_max()).map_err(|e| self.failed(e))
     }
 
     /// The ids of a prompt that has no history.
     pub(crate) fn encode(&self, prompt: Prompt<'_>) -> Result<Vec<u32>, ApiError> {
         match prompt {
             Prompt::Chat(chat) => self.encode_all(&chat.conversation(&self.format)),
-            Prompt::Text(text) => Ok(self.format.encode(&text)?),
+            Prompt::Text(text) => self.encode_text(&text),
+            Prompt::Tokens(ids) if ids.len() > self.tokens_max() => {
+                Err(self.refuse(Overlong { prompt_len: ids.len(), is_estimate: false, context_len: self.tokens_max() }))
+            }
             Prompt::Tokens(ids) => {
                 let unknown = ids.iter().enumerate().find(|(_, id)| !self.format.has_token(**id));
                 match unknown {
@@ -214,6 +273,6 @@ impl Target {
     ) -> Result<usize, ApiError> {
         let mut prompt = Prompt::Chat(chat);
         let images = self.images(inner, &mut prompt, ignored_fields).await?;
-        Ok(self.prepare(inner, prompt, &images)?.prompt.len())
+        Ok(Self { only_counts: true, ..self.clone() }.prepare(inner, prompt, &images)?.prompt.len())
     }
 }

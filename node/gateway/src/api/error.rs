@@ -28,6 +28,8 @@ pub(crate) struct ApiError {
 pub(crate) struct Overlong {
     /// Tokens of the prompt.
     pub(crate) prompt_len: usize,
+    /// Whether only the beginning of the prompt was counted.
+    pub(crate) is_estimate: bool,
     /// Most tokens of prompt and answer together.
     pub(crate) context_len: usize,
 }
@@ -58,10 +60,11 @@ impl ApiError {
 
     /// Status 400 in the words of OpenAI's APIs, followed by those that LangChain looks for.
     pub(crate) fn overlong(overlong: Overlong) -> Self {
-        let Overlong { prompt_len, context_len } = overlong;
+        let Overlong { prompt_len, is_estimate, context_len } = overlong;
+        let about = if is_estimate { "about " } else { "" };
         let message = format!(
-            "This model's maximum context length is {context_len} tokens. However, your messages resulted in {prompt_len} \
-             tokens: the prompt is too long, as an answer needs at least one."
+            "This model's maximum context length is {context_len} tokens. However, your messages resulted in \
+             {about}{prompt_len} tokens: the prompt is too long, as an answer needs at least one."
         );
         Self { overlong: Some(overlong), ..Self::field("context_length_exceeded", "messages", message) }
     }
@@ -177,6 +180,7 @@ impl From<FormatError> for ApiError {
             FormatError::Render(_) | FormatError::NoTemplate => {
                 Self::field("template_refused", "messages", e.to_string())
             }
+            FormatError::TooLong { .. } => Self::field("context_length_exceeded", "messages", e.to_string()),
             FormatError::File { .. } | FormatError::Template(_) | FormatError::Encode(_) => {
                 Self::new(StatusCode::INTERNAL_SERVER_ERROR, "chat_format_failed", e.to_string())
             }

@@ -1,6 +1,7 @@
 //! The text side of a model: chat template, tokenizer, stop tokens and tool calls.
 
 mod begin;
+mod bounded;
 pub mod byte_model;
 mod channel_grammar;
 mod detokenize;
@@ -92,6 +93,9 @@ pub enum FormatError {
          `chat_template.jinja` in its directory it would take both"
     )]
     NoTemplate,
+    /// The text was counted until it was certain to be too long; `about` is extrapolated from there. The caller's fault.
+    #[error("expected at most {tokens_max} tokens, got about {about}; shorten or split the text")]
+    TooLong { about: usize, tokens_max: usize },
     /// The tokenizer failed.
     #[error("tokenizer: {0}")]
     Encode(String),
@@ -321,18 +325,6 @@ impl ChatFormat {
             Template::Here(template) => template.render(messages, context, gen_prompt),
             Template::Apart(template) => template.render(messages, context, gen_prompt),
         }
-    }
-
-    /// Text to ids; special tokens in the text become their ids, and none is added.
-    ///
-    /// # Errors
-    /// [`FormatError::Encode`] when the tokenizer fails.
-    pub fn encode(&self, text: &str) -> Result<Vec<u32>, FormatError> {
-        if let Some(ids) = self.encode_broken(text) {
-            return ids;
-        }
-        let encoding = self.tokenizer.encode_fast(text, false).map_err(|e| FormatError::Encode(e.to_string()))?;
-        Ok(encoding.get_ids().to_vec())
     }
 
     /// `text` with the names of special tokens split, so that a model reads them as text.

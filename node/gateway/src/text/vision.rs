@@ -60,7 +60,7 @@ impl ChatFormat {
     /// The ids of a text that has a break.
     pub(super) fn encode_broken(&self, text: &str) -> Option<Result<Vec<u32>, FormatError>> {
         let pieces = (self.vision.is_some() && text.contains(BREAK)).then(|| text.split(BREAK))?;
-        Some(pieces.map(|piece| self.encode(piece)).collect::<Result<Vec<_>, _>>().map(|ids| ids.concat()))
+        Some(pieces.map(|piece| self.encode_whole(piece)).collect::<Result<Vec<_>, _>>().map(|ids| ids.concat()))
     }
 
     /// The messages with each text as a list of one part, if the template needs that.

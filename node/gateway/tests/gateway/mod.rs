@@ -11,6 +11,7 @@ mod exports;
 mod images;
 mod limits;
 mod long_episodes;
+mod long_inputs;
 mod messages;
 mod one_to_many;
 mod refusals;

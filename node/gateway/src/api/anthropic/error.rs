@@ -36,8 +36,9 @@ fn kind(error: &ApiError) -> &'static str {
 /// of an overlong prompt begins with the words that Claude Code and others look for.
 pub(super) fn body(error: &ApiError, request_id: &str) -> Value {
     let message = match (&error.param, error.overlong) {
-        (_, Some(Overlong { prompt_len, context_len })) => {
-            format!("prompt is too long: {prompt_len} tokens > {} maximum", context_len.saturating_sub(1))
+        (_, Some(Overlong { prompt_len, is_estimate, context_len })) => {
+            let estimated = if is_estimate { " (estimated)" } else { "" };
+            format!("prompt is too long: {prompt_len} tokens > {} maximum{estimated}", context_len.saturating_sub(1))
         }
         (Some(param), None) if !error.message.contains(&**param) => {
             format!("{}: `{param}`: {}", error.code, error.message)

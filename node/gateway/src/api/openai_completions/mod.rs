@@ -32,7 +32,7 @@ pub(crate) async fn complete(
     let request::Checked { model, prompts, begins, settings, mut options } =
         CompletionRequest::parse(&body)?.check()?;
     let target = Target::find(&gateway.0, caller.clone(), &model).await?;
-    let mut prompts = Prompts::new(&target, prompts, begins)?;
+    let mut prompts = Prompts::new(&target, prompts, begins).map_err(|e| e.about("prompt"))?;
     if options.echoes
         && let Some(response) = echo::echo(&gateway, &caller, &target, &settings, &mut options, &mut prompts).await?
     {

@@ -67,7 +67,7 @@ pub(crate) async fn tokenize(
     let body = gateway.body(body).await?;
     let TokenizeRequest { model, prompt, add_special_tokens } = fields::parse(&body)?;
     let tokens = |format: &ChatFormat| {
-        let ids = format.encode(&prompt)?;
+        let ids = format.encode(&prompt).map_err(|e| ApiError::from(e).about("prompt"))?;
         let mut tokens = if add_special_tokens == Some(false) { Vec::new() } else { format.beginning_of(&ids)? };
         tokens.extend(ids);
         Ok(json!({ "count": tokens.len(), "max_model_len": format.context_len(), "tokens": tokens }))
@@ -85,7 +85,16 @@ pub(crate) async fn detokenize(
     let body = gateway.body(body).await?;
     let DetokenizeRequest { model, tokens, skip_special_tokens } = fields::parse(&body)?;
     let decode = if skip_special_tokens == Some(true) { ChatFormat::decode } else { ChatFormat::decode_all };
-    agreed(&gateway, model, |format| Ok(json!({ "prompt": decode(format, &tokens) }))).await.map(Json)
+    let text = |format: &ChatFormat| {
+        // Two bytes of the request may name a token of a hundred.
+        let (max, got) = (format.text_tokens_max(), tokens.len());
+        if got > max {
+            let message = format!("`tokens`: expected at most {max} tokens, got {got}; decode them in parts");
+            return Err(ApiError::field("context_length_exceeded", "tokens", message));
+        }
+        Ok(json!({ "prompt": decode(format, &tokens) }))
+    };
+    agreed(&gateway, model, text).await.map(Json)
 }
 
 /// The answer of `model`, or the one on which all models agree.
