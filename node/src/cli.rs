@@ -322,6 +322,8 @@ pub enum StoreCommand {
     Stat,
     /// Verify all data in a stopped node's store, and quarantine corrupt values.
     ///
+    /// A damaged log is cut off before the damage, and the store gets a new id.
+    ///
     /// The exit code is 1 if data is missing or corrupt and cannot be repaired from this store alone.
     #[command(after_help = "Example:\n  starling store fsck --data ~/.starling")]
     Fsck,

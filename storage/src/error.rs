@@ -4,7 +4,7 @@ use crate::schema::FORMAT_VERSION_MIN;
 use crate::store::Family;
 use starling_protocol::RolloutId;
 use starling_protocol::manifest::ManifestError;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 /// A store could not do as asked. After a failed write all reads show the same as before, except where a variant says
 /// otherwise.
@@ -80,6 +80,18 @@ pub enum StoreError {
         path: PathBuf,
         /// The database's error, which names the file.
         source: rocksdb::Error,
+    },
+    /// The write-ahead log has lost more than its last write. Nothing changed. Permanent until the store is
+    /// [salvaged](crate::salvage).
+    #[error(
+        "store {path} has a damaged log: {reason}; `starling store fsck --data \"{}\"` recovers what was written before",
+        .path.parent().unwrap_or(.path).display()
+    )]
+    DamagedLog {
+        /// The store's directory, which lies in the node's.
+        path: PathBuf,
+        /// The log and the place in it, for people.
+        reason: String,
     },
     /// The store was written by a much older or by a newer version of Starling. Nothing changed. Permanent for this
     /// binary.
@@ -184,6 +196,10 @@ impl StoreError {
                 | Self::Database { .. }
                 | Self::Io { .. }
         )
+    }
+
+    pub(crate) fn io(operation: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> Self {
+        move |source| Self::Io { operation, path: path.to_path_buf(), source }
     }
 
     pub(crate) fn corrupt(family: Family, key: &[u8], reason: impl Into<String>) -> Self {

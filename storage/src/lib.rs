@@ -24,6 +24,7 @@
 //! | [`raft_log`] | log and metadata of a Raft group | model, index |
 //! | [`mod@audit`] | nothing; compares the stores of many nodes | |
 //! | [`mod@fsck`] | nothing; reads all of one store and mends it | |
+//! | [`salvage`] | nothing; recovers a store whose write-ahead log is damaged | |
 //! | [`delta`] | nothing; new weights from old ones | |
 //!
 //! All functions block: call them from a blocking thread. None keeps state of its own, so a store may be
@@ -53,6 +54,7 @@ pub mod quarantine;
 pub mod raft_log;
 pub mod rocks;
 pub mod rollouts;
+pub mod salvage;
 pub mod schema;
 pub mod settled;
 mod sparse;
@@ -62,6 +64,7 @@ pub mod store;
 pub mod store_id;
 pub mod strangers;
 pub mod unreclaimed;
+mod wal;
 
 pub use acknowledged::Acknowledged;
 pub use audit::{AuditReport, audit};

@@ -7,11 +7,11 @@
 use crate::disk;
 use crate::error::StoreError;
 use crate::file_dir::FileDir;
-use crate::files;
 use crate::schema::FORMAT_VERSION_PLAIN;
 use crate::schema::{FORMAT_KEY, FORMAT_VERSION, FORMAT_VERSION_MIN, PLAIN_VALUES_KEY, RELEASE_KEY};
 use crate::store::FileOp;
 use crate::store::{Batch, Durability, Family, KeyValue, Op, Store};
+use crate::{files, salvage, wal};
 use parking_lot::Mutex;
 use rocksdb::{
     BlockBasedOptions, BottommostLevelCompaction, Cache, ColumnFamily, ColumnFamilyDescriptor, CompactOptions, DB,
@@ -130,21 +130,39 @@ impl fmt::Debug for RocksStore {
 }
 
 impl RocksStore {
-    /// Opens the store in `path`, which is created if it is not there, and replays its log.
+    /// Opens the store in `path`, which is created if it is not there, and replays its log without a torn last write.
     ///
     /// # Errors
-    /// [`StoreError::Locked`], [`StoreError::Format`], [`StoreError::UnknownFamily`], [`StoreError::Damaged`] or
-    /// [`StoreError::Io`]; the store is as it was.
+    /// [`StoreError::Locked`], [`StoreError::Format`], [`StoreError::UnknownFamily`], [`StoreError::DamagedLog`],
+    /// [`StoreError::Damaged`] or [`StoreError::Io`]; the store is as it was, but for a torn write.
     pub fn open(path: impl AsRef<Path>, options: &RocksOptions) -> Result<Self, StoreError> {
-        let path = path.as_ref().to_path_buf();
-        std::fs::create_dir_all(&path).map_err(|source| StoreError::Io {
-            operation: "create the directory of the store",
-            path: path.clone(),
-            source,
-        })?;
-        check_families(&path)?;
+        let path = path.as_ref();
+        std::fs::create_dir_all(path).map_err(StoreError::io("create the directory of the store", path))?;
+        if check_families(path)?
+            && let Some(torn) = torn_write(path)?
+        {
+            // A running node's last write looks torn while it is under way, and may be complete by now.
+            check_closed(path)?;
+            if torn_write(path)?.as_ref() == Some(&torn) {
+                tracing::warn!(log = %torn.log.display(), bytes = torn.lost_bytes, "a torn last write is dropped");
+                torn.cut_off()?;
+            }
+        }
+        Self::open_with(path, options, &db_options(options))
+    }
+
+    /// Opens a store whose logs may be shorter than RocksDB remembers them.
+    pub(crate) fn open_logs_as_they_are(path: &Path) -> Result<Self, StoreError> {
+        let options = RocksOptions::default();
+        let mut db_options = db_options(&options);
+        db_options.set_track_and_verify_wals_in_manifest(false);
+        Self::open_with(path, &options, &db_options)
+    }
+
+    fn open_with(path: &Path, options: &RocksOptions, db_options: &Options) -> Result<Self, StoreError> {
+        let path = path.to_path_buf();
         let cache = Cache::new_lru_cache(options.cache_bytes);
-        let db = DB::open_cf_descriptors(&db_options(options), &path, descriptors(options, &cache))
+        let db = DB::open_cf_descriptors(db_options, &path, descriptors(options, &cache))
             .map_err(|e| open_error(&path, e))?;
         let store = Self {
             db,
@@ -179,6 +197,9 @@ impl RocksStore {
         let mut db_options = db_options(&options);
         db_options.create_if_missing(false);
         db_options.create_missing_column_families(false);
+        if torn_write(&path)?.is_some() {
+            db_options.set_wal_recovery_mode(DBRecoveryMode::PointInTime);
+        }
         let cache = Cache::new_lru_cache(options.cache_bytes);
         let db = DB::open_cf_descriptors_read_only(&db_options, &path, descriptors(&options, &cache), false)
             .map_err(|e| open_error(&path, e))?;
@@ -384,6 +405,26 @@ fn check_families(path: &Path) -> Result<bool, StoreError> {
     }
 }
 
+/// The torn last write of the store at `path`, if it has one. Any other damage of its logs is an error.
+fn torn_write(path: &Path) -> Result<Option<wal::Damage>, StoreError> {
+    let reason = match wal::find_damage(path)? {
+        _ if salvage::is_unfinished(path) => "its salvage was interrupted".to_owned(),
+        Some(damage) if damage.writes_behind > 0 => damage.to_string(),
+        torn => return Ok(torn),
+    };
+    Err(StoreError::DamagedLog { path: path.to_path_buf(), reason })
+}
+
+/// Fails if the existing store at `path` is open for writing. RocksDB takes its lock before it refuses to create one anew.
+pub(crate) fn check_closed(path: &Path) -> Result<(), StoreError> {
+    let mut options = db_options(&RocksOptions::default());
+    options.set_error_if_exists(true);
+    match DB::open(&options, path).map_err(|e| open_error(path, e)) {
+        Ok(_) | Err(StoreError::Damaged { .. }) => Ok(()),
+        Err(other) => Err(other),
+    }
+}
+
 fn open_error(path: &Path, e: rocksdb::Error) -> StoreError {
     let path = path.to_path_buf();
     let text = e.to_string();
@@ -393,6 +434,8 @@ fn open_error(path: &Path, e: rocksdb::Error) -> StoreError {
         StoreError::Locked { path }
     } else if is_no_space(&e) {
         StoreError::DiskFull { free_bytes: disk::free_bytes(&path).unwrap_or(0), path, reserve_bytes: 0 }
+    } else if text.contains("Missing WAL") || text.contains("Size mismatch: WAL") {
+        StoreError::DamagedLog { path, reason: text }
     } else if matches!(e.kind(), ErrorKind::Corruption | ErrorKind::InvalidArgument | ErrorKind::NotFound) {
         StoreError::Damaged { path, source: e }
     } else {
@@ -414,9 +457,8 @@ fn db_options(options: &RocksOptions) -> Options {
     o.set_max_total_wal_size(options.wal_bytes_max);
     // A log that vanished or shrank is an error at open, not a silent loss of acknowledged rollouts (I4).
     o.set_track_and_verify_wals_in_manifest(true);
-    // A write that the crash cut off is dropped. Damage before the end is an error: the entries after it were synced,
-    // and one may be a vote, without which this node could vote twice (I1). RocksDB's default would open without them
-    // and without an error.
+    // A torn write was dropped before. RocksDB's default would pass over any other damage without an error, and the writes
+    // behind it may have a vote (I1).
     o.set_wal_recovery_mode(DBRecoveryMode::TolerateCorruptedTailRecords);
     o.set_bytes_per_sync(MIB as u64);
     o.set_keep_log_file_num(2);

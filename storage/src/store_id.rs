@@ -1,4 +1,4 @@
-//! The id of a store: drawn when the store is first opened, and lost with it.
+//! The id of a store: drawn when the store is first opened, and lost with it or with some of its writes.
 //!
 //! Votes and acknowledged log entries are promises that only the store remembers. A node that comes back with its key
 //! and another store has forgotten them. Others see that by the id, and do not count its votes in the old seat (I1).
@@ -8,7 +8,7 @@ use crate::store::{Batch, Durability, Family, Store};
 use starling_protocol::StoreId;
 
 /// Key in `Meta`.
-const KEY: &[u8] = b"store_id";
+pub(crate) const KEY: &[u8] = b"store_id";
 
 /// The id of `store`. A store without one gets `fresh`, durably before this returns.
 ///

@@ -5,6 +5,7 @@ mod bad_input;
 mod branches;
 mod caller;
 mod coding_agents;
+mod damage;
 mod dashboard;
 mod doctor;
 mod engines;

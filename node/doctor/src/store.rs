@@ -41,7 +41,13 @@ fn judge_error(error: &StoreError) -> Outcome {
         StoreError::Format { .. } | StoreError::UnknownFamily { .. } => {
             "Start the program that wrote it, or this one with another --data directory."
         }
-        _ => "Move the directory `store` away and start the node: it fetches the data from other nodes.",
+        StoreError::DamagedLog { .. } => {
+            "Run that `starling store fsck`, which keeps the damaged files, and start the node."
+        }
+        _ => {
+            "If other servers have the models, move the directory `store` away and start the node: it fetches their data. \
+             Otherwise restore the data directory from a backup."
+        }
     };
     let cause = std::error::Error::source(error).map(|cause| format!(": {cause}")).unwrap_or_default();
     Outcome::Fault(Finding::new(Fault::StoreFails, format!("{error}{cause}"), "the node will not start", remedy))

@@ -17,6 +17,7 @@ use starling_protocol::control::ModelState;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::words::count;
 use starling_storage::blobs::has_blob;
+use starling_storage::salvage::salvage;
 use starling_storage::schema::FORMAT_VERSION;
 use starling_storage::stat::stat as look;
 use starling_storage::{RocksOptions, RocksStore, SharedStore, Store, StoreError, quarantine, unreclaimed};
@@ -49,13 +50,19 @@ pub async fn stat(data: &DataDir, json: bool) -> anyhow::Result<()> {
     })
 }
 
-/// `store fsck`: reads and checks everything, sets aside what is corrupt. Exit code 1 when something is missing or
-/// broken that this store alone cannot mend.
+/// `store fsck`: salvages a damaged log, reads and checks everything, sets aside what is corrupt. Exit code 1 when
+/// something is missing or broken that this store alone cannot mend.
 ///
 /// # Errors
-/// When the store cannot be opened, with the database's own words: a truncated log, a missing file.
+/// When the store cannot be opened, with the database's own words, such as a missing table.
 pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
-    let store = open(data)?;
+    let (store, salvaged) = match open(data) {
+        Err(error) if matches!(error.downcast_ref(), Some(StoreError::DamagedLog { .. })) => {
+            let salvaged = salvage(&data.store()).context("cannot salvage the store")?;
+            (open(data)?, salvaged)
+        }
+        opened => (opened?, None),
+    };
     let states = stored_states(&store).context("cannot read the models' states")?;
     let (mut expected, mut not_stored) = (Vec::new(), Vec::new());
     for (model, state) in &states {
@@ -83,7 +90,7 @@ pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
     let v = json!({
         "blobs": report.blobs.0, "blob_bytes": report.blobs.1,
         "rollouts": report.rollouts.0, "rollout_bytes": report.rollouts.1,
-        "findings": findings, "not_stored": not_stored, "broken": report.is_broken(),
+        "findings": findings, "not_stored": not_stored, "broken": report.is_broken(), "salvaged": salvaged,
     });
     print(json, &v, || {
         let mut out = format!(
@@ -93,6 +100,12 @@ pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
             count(report.rollouts.0, "rollout"),
             show_bytes(report.rollouts.1)
         );
+        if let Some(lost) = &salvaged {
+            out.push_str(&format!("{:<18} {lost}\n", "salvaged"));
+            for (model, state) in &states {
+                out.push_str(&format!("{:<18} {model} up to version {}\n", "recovered", state.version));
+            }
+        }
         for f in &report.findings {
             let done = match (f.quarantined, f.mended) {
                 (true, _) => "quarantined",
@@ -105,6 +118,7 @@ pub fn fsck(data: &DataDir, json: bool) -> anyhow::Result<ExitCode> {
             out.push_str(&format!("{:<18} {name}\n", "no replica here"));
         }
         out.push_str(match (report.findings.is_empty(), report.is_broken()) {
+            (_, false) if salvaged.is_some() => "start the node: it goes on as a new member, with a new store id",
             (true, _) => "everything is as it was written",
             (false, false) => "all repaired",
             (false, true) => "missing data is fetched from other replicas when the node runs",
@@ -315,7 +329,7 @@ mod tests {
     }
 
     #[test]
-    fn a_log_that_was_cut_is_told_in_the_databases_words() {
+    fn a_synced_log_that_was_cut_is_refused_with_the_command_that_salvages_it() {
         let (_dir, data) = data();
         {
             let store = RocksStore::open(data.store(), &RocksOptions::default()).unwrap();
@@ -331,8 +345,9 @@ mod tests {
         // The log is cut in the middle, as a disk leaves it that reported a sync it did not do.
         let file = std::fs::OpenOptions::new().write(true).open(&logs[0]).unwrap();
         file.set_len(file.metadata().unwrap().len() / 2).unwrap();
-        let err = format!("{:#}", fsck(&data, true).unwrap_err());
-        assert!(err.starts_with("cannot open the store") && err.contains("damaged"), "{err}");
-        assert!(err.contains("Corruption"), "{err}");
+        let err = format!("{:#}", upgrade(&data, true).unwrap_err());
+        assert!(err.contains(&format!("`starling store fsck --data \"{}\"`", data.path().display())), "{err}");
+        assert_eq!(code(fsck(&data, true).unwrap()), code(ExitCode::SUCCESS));
+        upgrade(&data, true).unwrap();
     }
 }

@@ -275,7 +275,7 @@ fn a_vanished_log_of_synced_writes_is_an_error_at_open() {
     assert!(logs.len() > 1, "{logs:?}");
     std::fs::remove_file(&logs[0]).unwrap();
     let err = RocksStore::open(dir.path(), &RocksOptions::default()).unwrap_err();
-    assert!(matches!(err, StoreError::Damaged { .. }), "{err:?}");
+    assert!(matches!(err, StoreError::DamagedLog { .. }), "{err:?}");
 }
 
 #[test]

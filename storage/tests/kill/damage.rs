@@ -13,8 +13,6 @@ use std::time::{Duration, Instant};
 const CUTS: usize = 8;
 const FLIPS: usize = 24;
 const ATTEMPTS: usize = 20;
-/// Records of a log are laid out in blocks of this length.
-const LOG_BLOCK_BYTES: u64 = 32 << 10;
 
 /// A store whose writer was killed, with its twin.
 struct Killed {
@@ -46,7 +44,7 @@ fn killed(seed: u64, write_for: Duration, log_len_bytes_min: u64) -> Killed {
 }
 
 /// The log that is written now, and its length.
-fn newest_log(dir: &Path) -> (PathBuf, u64) {
+pub(crate) fn newest_log(dir: &Path) -> (PathBuf, u64) {
     let log = files(dir, "log").pop().unwrap();
     let len = std::fs::metadata(&log).map_or(0, |m| m.len());
     (log, len)
@@ -63,7 +61,7 @@ fn files(dir: &Path, ending: &str) -> Vec<PathBuf> {
     found
 }
 
-fn copy(from: &Path) -> tempfile::TempDir {
+pub(crate) fn copy(from: &Path) -> tempfile::TempDir {
     let to = tempfile::tempdir().unwrap();
     for directory in ["", "files"] {
         std::fs::create_dir_all(to.path().join(directory)).unwrap();
@@ -220,49 +218,4 @@ fn a_flipped_bit_in_a_table_or_blob_file_gives_an_error_and_never_wrong_bytes() 
     // The other flips hit bytes that no value depends on: filters, properties, padding.
     assert!(refused + detected > FLIPS / 2, "{refused} refused, {detected} detected of {FLIPS}");
     eprintln!("{FLIPS} flipped bits: {refused} stores refused, {detected} with errors, no wrong byte");
-}
-
-/// A flipped bit in the middle of a log is no torn write: the entries after it were synced, and one may be a vote.
-/// RocksDB's default would go on without them; this store refuses. Only in the last block may a bit, that of a length,
-/// look like the end of a torn write.
-#[test]
-fn a_flipped_bit_inside_a_log_is_refused() {
-    let seed = draw_seed();
-    let mut rng = ChaCha8Rng::seed_from_u64(seed);
-    let mut whole = killed(seed, Duration::from_millis(200), 100_000);
-    // The last acknowledged operations with the one in flight.
-    let dir = copy(whole.dir.path());
-    let store = open(dir.path()).unwrap();
-    whole.twin.compare(&store, "before");
-    let expected = whole.twin.content();
-    let mut refused = 0;
-    for n in 0..CUTS {
-        let dir = copy(whole.dir.path());
-        let (log, len) = newest_log(dir.path());
-        let at = flip(&log, &mut rng);
-        let what = format!("seed {seed}, flip {n} at {at} of {len} bytes");
-        match open(dir.path()) {
-            Err(e) => {
-                assert!(
-                    matches!(&e, StoreError::Damaged { path, .. } if path == dir.path()),
-                    "{what}: {}",
-                    reported(&e)
-                );
-                refused += 1;
-            }
-            Ok(store) => {
-                let found = content(&store).unwrap();
-                if found != expected {
-                    let kept = prefix(whole.seed, whole.twin.done, &found);
-                    let last_block = at as u64 >= (len - 1) / LOG_BLOCK_BYTES * LOG_BLOCK_BYTES;
-                    assert!(
-                        last_block && kept.is_some(),
-                        "{what}: opened with {kept:?} of {} operations",
-                        whole.twin.done
-                    );
-                }
-            }
-        }
-    }
-    assert!(refused >= CUTS / 2, "{refused} of {CUTS}");
 }

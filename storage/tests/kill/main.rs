@@ -4,5 +4,6 @@
 
 mod damage;
 mod operations;
+mod salvage;
 mod sigkill;
 mod twin;
