@@ -31,7 +31,9 @@ fn collect(path: &Path, types: &mut BTreeMap<String, BTreeSet<String>>) {
         let mut definition = String::new();
         for line in lines.by_ref() {
             if !["//", "#[schemars", "#[error", "#[expect"].iter().any(|start| line.trim().starts_with(start)) {
-                definition += &format!("{} ", line.trim().trim_start_matches("pub "));
+                let visibilities = ["pub ", "pub(crate) ", "pub(super) "];
+                let line = visibilities.iter().fold(line.trim(), |line, start| line.trim_start_matches(start));
+                definition += &format!("{line} ");
             }
             if !line.starts_with([' ', '/']) && line.ends_with(['}', ';']) {
                 break;

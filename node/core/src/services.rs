@@ -3,7 +3,7 @@
 use crate::access::authorization::Authorization;
 use crate::access::invited::Invited;
 use crate::blobs::Blobs;
-use crate::consensus::{Groups, ProposeError};
+use crate::consensus::{Groups, ProposeError, majority};
 use crate::leader::Clock;
 use crate::membership::Membership;
 use crate::models::Models;
@@ -54,7 +54,7 @@ impl Services {
             others.iter().filter(|(node, takes)| *takes && self.invited.has_for(model, *node)).map(|(node, _)| *node);
         let (order, voters) = (placement::holders(key, takers, usize::MAX), self.groups.voters(model));
         let is_live = |voter: &&NodeId| **voter == self.node() || others.iter().any(|(node, _)| node == *voter);
-        if order.is_empty() && !voters.is_empty() && 2 * voters.iter().filter(is_live).count() <= voters.len() {
+        if order.is_empty() && !voters.is_empty() && voters.iter().filter(is_live).count() < majority(voters.len()) {
             return Err(ProposeError::NoQuorum(self.groups.why_nothing_passes(model)));
         }
         Ok(order)

@@ -13,7 +13,7 @@ use starling_protocol::{Branch, ModelName, NodeId};
 use starling_storage::StoreError;
 use starling_transport::CallError;
 
-use super::type_config::TypeConfig;
+use super::log::type_config::TypeConfig;
 use crate::blobs::BlobError;
 
 /// A group could not be opened. Nothing was started.

@@ -8,48 +8,25 @@
 //! propose ─▶ raft ─▶ log_store (synced) ─▶ network ─▶ quorum ─▶ state_machine ─▶ ModelState::apply ─▶ feed
 //! ```
 //!
-//! See `docs/internals/consensus.md`.
+//! Each directory depends only on those to its right: `groups` → `rules` → `rpc` → `log`. `rules/phases.rs` says what a
+//! group does in each phase, and `docs/internals/consensus.md` explains the design.
 
-mod autopilot;
-mod awake;
-mod branches;
 mod config;
-mod consumed;
-mod disk;
-mod distance;
 mod errors;
-mod gate;
-mod group;
 mod groups;
-mod handover;
-mod log_store;
-mod meeting;
-mod messages;
-mod network;
-mod outages;
-mod pilot;
-mod propose;
-mod quiet;
-mod repeats;
-mod resign;
-mod roster;
-mod state_machine;
-mod succession;
-mod summary;
-mod supervise;
-mod survey;
-mod type_config;
-mod upgrade;
-mod upkeep;
+mod log;
+mod rpc;
+mod rules;
 mod view;
 
 pub use config::GroupConfig;
-pub use disk::{stored_member_count, stored_states};
 pub use errors::{CreateError, GroupError, JoinError, MemberError, ProposeError, ReadError, ReopenError};
-pub(crate) use gate::GROUPS_PER_INVITER_MAX;
+pub(crate) use groups::GROUPS_PER_INVITER_MAX;
 pub use groups::Groups;
-pub use messages::RaftFrame;
-pub(crate) use succession::{Occasion, StepCosts, clearly_better};
-pub use type_config::{LogPayload, Seat, TypeConfig};
-pub use upgrade::{UPGRADE_ROWS, upgrade};
+pub use log::disk::{stored_member_count, stored_states};
+pub use log::type_config::{LogPayload, Seat, TypeConfig};
+pub use log::upgrade::{UPGRADE_ROWS, upgrade};
+pub use rpc::messages::RaftFrame;
+pub use rules::facts::majority;
+pub(crate) use rules::succession::{Occasion, StepCosts, clearly_better};
 pub use view::LeaderView;

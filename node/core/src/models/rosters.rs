@@ -6,6 +6,7 @@
 
 use super::Models;
 use crate::access::authorization::MODELS_MAX;
+use crate::consensus::majority;
 use crate::runtime::spawn;
 use futures::future::join_all;
 use starling_protocol::roster::{Level, Roster};
@@ -182,7 +183,7 @@ impl Models {
             replies.into_iter().filter_map(|(peer, reply)| Some((peer, pick(reply?)?))).collect();
         let is_confirmed = |(from, reply): &&(NodeId, T)| {
             let agreeing = replies.iter().filter(|(peer, other)| voters.contains(peer) && agree(reply, other));
-            owners.contains(from) || agreeing.count() > voters.len() / 2
+            owners.contains(from) || agreeing.count() >= majority(voters.len())
         };
         replies.iter().filter(is_confirmed).cloned().collect()
     }

@@ -12,6 +12,7 @@ use starling_api::types::nodes::describe_pause;
 use starling_api::types::waits::{self, Reason};
 use starling_core::NodeCore;
 use starling_core::client::AwaitedPeer;
+use starling_core::consensus::majority;
 use starling_protocol::record::{Intake, Role};
 use starling_protocol::script::JobAgents;
 use starling_protocol::status::Blocker;
@@ -237,7 +238,7 @@ fn quorums(core: &NodeCore) -> Vec<DetectedWait> {
 #[must_use]
 pub fn lost_quorum(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Vec<NodeId>> {
     let gone: Vec<NodeId> = announced.voters.iter().copied().filter(|v| !core.membership().is_live(*v)).collect();
-    (!gone.is_empty() && 2 * gone.len() >= announced.voters.len()).then_some(gone)
+    (!gone.is_empty() && announced.voters.len() - gone.len() < majority(announced.voters.len())).then_some(gone)
 }
 
 /// Peers that cannot be reached and for which something may wait.

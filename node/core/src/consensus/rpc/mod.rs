@@ -1,0 +1,6 @@
+//! Raft's messages between the members of a group.
+
+pub(super) mod incoming;
+pub(super) mod messages;
+pub(super) mod network;
+pub(super) mod outages;
