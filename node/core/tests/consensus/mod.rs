@@ -10,4 +10,5 @@ mod long_jobs;
 mod meetings;
 mod members;
 mod roster;
+mod salvage;
 pub(crate) mod support;

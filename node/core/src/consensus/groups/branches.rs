@@ -96,7 +96,8 @@ impl Groups {
             it.kind == DialFailure::OtherVersion && self.membership.now().since(it.at) < OTHER_PROTOCOL_REMEMBERED
         });
         let of_other_protocol = refusals.iter().map(|it| it.peer).filter(|peer| voters.contains(peer)).collect();
-        Survey { node: self.node, own, voters, outcasts, of_other_protocol, others }
+        let forgetful = facts.nodes(|member| member.has_lost_store);
+        Survey { node: self.node, own, voters, forgetful, outcasts, of_other_protocol, others }
     }
 
     pub(super) async fn open_branch(

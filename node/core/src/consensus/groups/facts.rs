@@ -69,7 +69,7 @@ impl Groups {
             });
             // This node's own record may lag behind what it knows.
             if node == self.node {
-                member.has_lost_store = false;
+                member.has_lost_store = seat.is_some_and(|seat| seat.store != self.store_id);
                 member.leaves = self.is_draining();
                 member.is_paused = self.paused.load(Ordering::Relaxed);
             }

@@ -19,6 +19,7 @@ use crate::consensus::errors::GroupError;
 use crate::consensus::log::disk::Disk;
 use crate::consensus::log::log_store::LogStore;
 use crate::consensus::log::state_machine::StateMachine;
+use crate::consensus::log::type_config::Seat;
 use crate::consensus::rpc::incoming::Incoming;
 use crate::consensus::rpc::network::Network;
 use crate::consensus::rules::facts::needs_no_leader;
@@ -75,7 +76,9 @@ impl Groups {
         let disk = Disk::new(Arc::new(self.store.clone()), model.clone());
         let store_failed = |source| GroupError::Store { model: model.clone(), source };
         let lineage = lineage.clone();
-        disk.run(move |d| d.seat(inviter, &lineage)).await.map_err(store_failed)?;
+        let own = (self.node, Seat { store: self.store_id });
+        let seat = move |disk: &Disk| disk.settle_salvage(own).and_then(|()| disk.seat(inviter, &lineage));
+        disk.run(seat).await.map_err(store_failed)?;
         let (leadership, _) = channel(LeaderView::default());
         let (state, _) = channel(Arc::default());
         self.run(model, leadership, state, may_be_quiet).await

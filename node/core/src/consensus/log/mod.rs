@@ -3,6 +3,7 @@
 pub(super) mod consumed;
 pub(super) mod disk;
 pub(super) mod log_store;
+mod salvaged;
 pub(super) mod state_machine;
 mod summary;
 pub(super) mod type_config;

@@ -19,6 +19,8 @@ pub(crate) struct Survey {
     pub(crate) node: NodeId,
     pub(crate) own: MemberState,
     pub(crate) voters: BTreeSet<NodeId>,
+    /// Voters that joined with another store. A salvaged one has a state, and no vote.
+    pub(crate) forgetful: BTreeSet<NodeId>,
     /// Voters that have no say any more.
     pub(crate) outcasts: BTreeSet<NodeId>,
     /// Voters that run with another protocol number.
@@ -71,12 +73,11 @@ impl Survey {
         if let Some((node, why)) = self.others.iter().find_map(|(n, s)| Some((n, s.as_ref().err()?))) {
             return wait(format!("a new generation is held back by {}, which does not answer: {why}", node.short()));
         }
-        let alive = 1 + self.same().filter(|(n, _)| self.voters.contains(n)).count();
-        let alive = alive - usize::from(!self.voters.contains(&self.node));
+        let everyone = || self.same().chain([(self.node, &self.own)]);
+        let alive = everyone().filter(|(n, _)| self.voters.contains(n) && !self.forgetful.contains(n)).count();
         if alive >= majority(self.voters.len()) {
             return wait("a majority of the voters is alive, so an election will do");
         }
-        let everyone = || self.same().chain([(self.node, &self.own)]);
         let best = everyone().filter(|(_, s)| s.able && s.last.is_some());
         let Some((best, state)) = best.max_by_key(|(n, s)| (s.last, Reverse(*n))) else {
             return wait("none of its live members could lead a new generation");
@@ -144,8 +145,8 @@ mod tests {
     /// Node 1 of five voters, with the others that it reaches.
     fn survey(own: MemberState, others: &[(u8, MemberState)]) -> Survey {
         let others = others.iter().map(|(n, s)| (id(*n), Ok(s.clone()))).collect();
-        let (outcasts, of_other_protocol) = Default::default();
-        Survey { node: id(1), own, voters: (1..=5).map(id).collect(), outcasts, of_other_protocol, others }
+        let (forgetful, outcasts, of_other_protocol) = Default::default();
+        Survey { node: id(1), own, voters: (1..=5).map(id).collect(), forgetful, outcasts, of_other_protocol, others }
     }
 
     fn why(s: &Survey) -> String {
@@ -214,6 +215,13 @@ mod tests {
         let s = Survey { of_other_protocol: [id(4)].into(), ..survey(member(7, 20), &[]) };
         assert!(why(&s).contains("these voters run another release: 04040404"), "{}", why(&s));
         assert_eq!(s.decision(true), Decision::Open { survivors: 1, known: 0 });
+    }
+
+    #[test]
+    fn a_salvaged_voter_makes_no_majority() {
+        let s =
+            Survey { forgetful: [id(3)].into(), ..survey(member(7, 20), &[(2, member(7, 20)), (3, member(6, 19))]) };
+        assert_eq!(s.decision(true), Decision::Open { survivors: 3, known: 0 });
     }
 
     #[test]
