@@ -103,6 +103,8 @@ impl GroupConfig {
             enable_elect: !self.witness && !is_quiet,
             enable_leader_restore: Some(!is_quiet),
             enable_pre_vote: Some(true),
+            // openraft learns of a log that went back only if the group cannot replace that member.
+            allow_log_reversion: Some(true),
             ..openraft::Config::default()
         }
     }

@@ -9,6 +9,7 @@ mod former_stores;
 mod long_jobs;
 mod meetings;
 mod members;
+mod restored;
 mod roster;
 mod salvage;
 pub(crate) mod support;

@@ -50,6 +50,7 @@ impl Groups {
                 fitness: self.fitness_at(node, &group.model),
                 round_trip: self.transport.round_trip(node),
                 progress: match metrics.replication.as_ref().and_then(|logs| logs.get(&node)) {
+                    Some(_) if group.acknowledged.has_gone_back(node, Term(metrics.current_term)) => Progress::GoneBack,
                     Some(last) => Progress::Acknowledged(last.map_or(0, |id| id.index + 1)),
                     None => Progress::Unknown,
                 },
@@ -73,6 +74,7 @@ impl Groups {
                 member.leaves = self.is_draining();
                 member.is_paused = self.paused.load(Ordering::Relaxed);
             }
+            member.has_lost_store |= member.progress == Progress::GoneBack;
             member.leaves |= !self.serves(node, &state);
             (node, member)
         };

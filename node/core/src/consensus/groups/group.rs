@@ -12,6 +12,7 @@ use tokio_util::sync::CancellationToken;
 use crate::consensus::log::disk::Disk;
 use crate::consensus::log::state_machine::StateMachine;
 use crate::consensus::log::type_config::TypeConfig;
+use crate::consensus::rpc::acknowledged::Acknowledged;
 use crate::consensus::rpc::incoming::Incoming;
 use crate::consensus::rules::state::{Event, GroupState};
 use crate::consensus::view::LeaderView;
@@ -31,6 +32,7 @@ pub(super) struct Group {
     pub(super) raft: Raft,
     pub(super) disk: Disk,
     pub(super) incoming: Incoming,
+    pub(super) acknowledged: Acknowledged,
     pub(super) events: mpsc::Sender<Mail>,
     pub(super) supervised: Receiver<GroupState>,
     pub(super) quiet: Receiver<bool>,

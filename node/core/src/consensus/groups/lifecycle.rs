@@ -20,6 +20,7 @@ use crate::consensus::log::disk::Disk;
 use crate::consensus::log::log_store::LogStore;
 use crate::consensus::log::state_machine::StateMachine;
 use crate::consensus::log::type_config::Seat;
+use crate::consensus::rpc::acknowledged::Acknowledged;
 use crate::consensus::rpc::incoming::Incoming;
 use crate::consensus::rpc::network::Network;
 use crate::consensus::rules::facts::needs_no_leader;
@@ -129,6 +130,7 @@ impl Groups {
         let (quiet, _) = channel(is_quiet);
         let (events, mailbox) = mpsc::channel(EVENTS_MAX);
         let closed = self.shutdown.child_token();
+        let acknowledged = Acknowledged::default();
         let network = Network {
             transport: self.transport.clone(),
             model: model.clone(),
@@ -136,6 +138,7 @@ impl Groups {
             store: self.store_id,
             invited: self.invited.clone(),
             outages: Default::default(),
+            acknowledged: acknowledged.clone(),
             quiet: quiet.receiver(),
             closed: closed.clone(),
         };
@@ -152,6 +155,7 @@ impl Groups {
             raft,
             disk,
             incoming: Incoming::default(),
+            acknowledged,
             events,
             supervised: supervised.receiver(),
             quiet: quiet.receiver(),

@@ -53,6 +53,7 @@ impl Groups {
                     return Err(ChangeError::OtherBranch);
                 }
                 let seat = self.ask_to_join(group, node, Instant::now()).await?;
+                group.acknowledged.forget(node);
                 let added = group.raft.add_learner(node, seat, false).await;
                 return added.map(drop).map_err(|e| ChangeError::Raft(Box::new(e)));
             }

@@ -95,6 +95,7 @@ impl Supervisor {
             Action::SetElectionTimer(is_on) => group.raft.runtime_config().elect(is_on),
             Action::AskForVotes { pre_vote } => self.spawn(async move { group.raft.trigger().elect(pre_vote).await }),
             Action::HandOver(to) => self.spawn(async move { group.raft.trigger().transfer_leader(to).await }),
+            Action::LetCatchUp(member) => group.acknowledged.forget(member),
             Action::ChangeMembers => self.spawn(async move {
                 let needs_third_voter = Box::pin(groups.change_members(&group)).await;
                 group.tell(Event::MembersChanged { needs_third_voter }).await;

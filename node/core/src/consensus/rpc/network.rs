@@ -20,12 +20,13 @@ use starling_protocol::permission::Unauthorized;
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::roster::Level;
 use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
-use starling_protocol::{Branch, ModelName, NodeId, StoreId};
+use starling_protocol::{Branch, ModelName, NodeId, StoreId, Term};
 use starling_transport::{CallError, SharedTransport};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::messages::{RaftFrame, RaftReply, RaftRequest, SnapshotPart};
+use super::acknowledged::Acknowledged;
+use super::messages::{AppendReply, RaftFrame, RaftReply, RaftRequest, SnapshotPart};
 use super::outages::{Change, Outages};
 use crate::access::invited::Invited;
 use crate::consensus::log::type_config::{Seat, Snapshot, TypeConfig, Vote};
@@ -48,6 +49,7 @@ pub(crate) struct Network {
     pub(crate) store: StoreId,
     pub(crate) invited: Invited,
     pub(crate) outages: Outages,
+    pub(crate) acknowledged: Acknowledged,
     pub(crate) quiet: Receiver<bool>,
     pub(crate) closed: CancellationToken,
 }
@@ -56,7 +58,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
     type Network = Connection;
 
     async fn new_client(&mut self, target: NodeId, seat: &Seat) -> Connection {
-        let Self { transport, model, branch, store, invited, outages, quiet, closed } = self.clone();
+        let Self { transport, model, branch, store, invited, outages, acknowledged, quiet, closed } = self.clone();
         Connection {
             transport,
             model,
@@ -67,6 +69,7 @@ impl RaftNetworkFactory<TypeConfig> for Network {
             stretch: 1,
             invited,
             outages,
+            acknowledged,
             quiet,
             closed,
         }
@@ -85,6 +88,7 @@ pub(crate) struct Connection {
     stretch: u32,
     invited: Invited,
     outages: Outages,
+    acknowledged: Acknowledged,
     quiet: Receiver<bool>,
     closed: CancellationToken,
 }
@@ -154,6 +158,13 @@ impl RaftNetworkV2<TypeConfig> for Connection {
         option: RPCOption,
     ) -> RpcResult<AppendResult<TypeConfig>> {
         let (prev, last) = (rpc.prev_log_id, rpc.last_log_id());
+        let term = Term(rpc.vote.leader_id.term);
+        let gone_back = || Unreachable::new(&NetworkError::<TypeConfig>::from_string("its log has gone back")).into();
+        if self.acknowledged.has_gone_back(self.target, term) {
+            return Err(gone_back());
+        }
+        // Read before the call, since a later call may overtake this one.
+        let acknowledged_len = self.acknowledged.len(self.target, term);
         let (wait, begun) = (option.soft_ttl() * self.stretch, Instant::now());
         let reply = self.call(RaftRequest::Append(rpc.into()), wait).await;
         match reply {
@@ -162,7 +173,19 @@ impl RaftNetworkV2<TypeConfig> for Connection {
             _ => {}
         }
         match reply? {
-            RaftReply::Append(reply) => reply.into_result(prev, last).map_or_else(|| self.unexpected(), Ok),
+            // I1: it has forgotten votes too, so it counts as a member that has lost its store.
+            RaftReply::Append(AppendReply::Conflict) if prev.is_some_and(|id| id.index < acknowledged_len) => {
+                let (model, member) = (&self.model, self.target.short());
+                tracing::warn!(%model, %member, "a member has lost entries: was its store restored from a backup?");
+                self.acknowledged.note_gone_back(self.target, term);
+                Err(gone_back())
+            }
+            RaftReply::Append(reply) => {
+                if let (AppendReply::Success, Some(last)) = (&reply, last.or(prev)) {
+                    self.acknowledged.note_len(self.target, term, last.index + 1);
+                }
+                reply.into_result(prev, last).map_or_else(|| self.unexpected(), Ok)
+            }
             _ => self.unexpected(),
         }
     }

@@ -50,6 +50,8 @@ pub(crate) enum Progress {
     Unknown,
     /// It has acknowledged so many entries to this leader.
     Acknowledged(u64),
+    /// It lacks entries that it has acknowledged to this leader.
+    GoneBack,
 }
 
 /// A member of the group, or a node that could become one.
@@ -58,7 +60,7 @@ pub(crate) struct Member {
     pub(crate) status: Status,
     pub(crate) roles: Roles,
     pub(crate) is_live: bool,
-    /// It has another store than the one with which it joined, and so has forgotten its votes.
+    /// Its store is another or an older one than the group knows, so it has forgotten its votes.
     pub(crate) has_lost_store: bool,
     pub(crate) is_authorized: bool,
     /// It leaves the mesh, or the model was moved to other servers.
@@ -79,7 +81,7 @@ impl Member {
     pub(crate) fn log_len(&self) -> Option<u64> {
         match self.progress {
             Progress::Acknowledged(len) => Some(len),
-            Progress::Unknown => None,
+            Progress::Unknown | Progress::GoneBack => None,
         }
     }
 }

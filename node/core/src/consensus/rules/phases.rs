@@ -16,7 +16,7 @@ use starling_protocol::NodeId;
 use tokio::time::Instant;
 
 use super::candidates::{emergency_successor, first_candidate, is_turn_of_last_resort, next_turn};
-use super::facts::{GroupFacts, Unfit};
+use super::facts::{GroupFacts, Member, Progress, Unfit};
 use super::meeting::MeetingEvent;
 use super::sightings::Sightings;
 use super::state::{Action, Event, GroupState};
@@ -66,6 +66,7 @@ impl GroupState {
             Phase::Waking | Phase::Led | Phase::Leaderless => {
                 step.take_part_in_elections();
                 step.try_last_resort();
+                step.let_needed_voters_catch_up();
                 step.start_survey();
                 step.start_meeting_round();
             }
@@ -286,6 +287,15 @@ impl Step<'_> {
         } else if !self.state.stands && is_turn_of_last_resort(facts, self.state.leaderless_for) {
             tracing::info!(model = %facts.model, "no other can be elected: this node stands, to hand over");
             self.actions.push(Action::AskForVotes { pre_vote: false });
+        }
+    }
+
+    /// A voter whose log has gone back is removed and taken in again. If that cannot be committed without it, it catches
+    /// up where it is.
+    fn let_needed_voters_catch_up(&mut self) {
+        if !self.facts.has_majority(Member::answers) {
+            let gone_back = self.facts.voters().filter(|(_, voter)| voter.progress == Progress::GoneBack);
+            self.actions.extend(gone_back.map(|(node, _)| Action::LetCatchUp(node)));
         }
     }
 

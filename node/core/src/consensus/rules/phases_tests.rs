@@ -5,7 +5,6 @@ use starling_protocol::{ModelName, Term};
 
 use super::*;
 use crate::consensus::GroupConfig;
-use crate::consensus::rules::facts::{Member, Progress};
 
 static CONFIG: LazyLock<GroupConfig> = LazyLock::new(GroupConfig::default);
 static MODEL: LazyLock<ModelName> = LazyLock::new(|| "m".parse().unwrap());

@@ -99,6 +99,8 @@ pub(crate) enum Action {
         pre_vote: bool,
     },
     HandOver(NodeId),
+    /// Send a member whose log has gone back the entries that it lacks, without taking it in again.
+    LetCatchUp(NodeId),
     /// In a child task, bring the roster up to date, and make the next change of members if one is due.
     ChangeMembers,
     /// In a child task, ask the members whether the quorum is lost for good, and open a new branch if it is.
