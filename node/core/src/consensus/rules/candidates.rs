@@ -2,7 +2,7 @@
 //!
 //! | occasion | function | order |
 //! |---|---|---|
-//! | the leader has fallen silent | [`next_turn`] | no short tenure lately, the fastest device, the lowest id |
+//! | the leader has fallen silent | [`next_turn`] | no short or failed tenure, the fastest device, the lowest id |
 //! | the leader hands over between steps | [`successor`] | the same, but voters that stay alive come first |
 //! | a quiet group wakes | [`first_candidate`] | the last leader, which all members know, then the lowest id |
 //! | the leader must not lead at all | [`emergency_successor`] | the voters with the longest log, in turns |
@@ -21,6 +21,11 @@ use super::facts::{GroupFacts, Member};
 use super::state::GroupState;
 use super::succession::{Candidate, Occasion, OtherJobs, best_successor, clearly_better};
 
+/// Whether the last tenure of `node` speaks against it.
+fn is_passed_over(facts: &GroupFacts<'_>, state: &GroupState, node: NodeId) -> bool {
+    state.tenures.is_barred(facts.uptime, node) || state.failed_leaders.contains(node)
+}
+
 /// The voters that could replace a silent leader. Nodes agree on their order as far as their records do.
 fn election_order(facts: &GroupFacts<'_>, state: &GroupState) -> Vec<NodeId> {
     let is_able = |(node, voter): &(NodeId, &Member)| {
@@ -28,7 +33,7 @@ fn election_order(facts: &GroupFacts<'_>, state: &GroupState) -> Vec<NodeId> {
     };
     let mut order: Vec<_> = facts.voters().filter(is_able).collect();
     order.sort_by_key(|(node, voter)| {
-        (state.tenures.is_barred(facts.uptime, *node), Reverse(voter.fitness.tokens_per_s()), *node)
+        (is_passed_over(facts, state, *node), Reverse(voter.fitness.tokens_per_s()), *node)
     });
     order.into_iter().map(|(node, _)| node).collect()
 }
@@ -90,7 +95,11 @@ pub(crate) fn successor(
         node,
         speed: voter.fitness.tokens_per_s(),
         steady: steady.contains(&node) && !voter.is_disk_full,
-        barred: state.tenures.is_barred(facts.uptime, node),
+        barred: match occasion {
+            // One that failed is no worse than a leader that fails now.
+            Occasion::Stuck => state.tenures.is_barred(facts.uptime, node),
+            Occasion::Idle | Occasion::Committed(_) => is_passed_over(facts, state, node),
+        },
         jobs: workload.leaders.iter().map(|leader| u32::from(*leader == node)).sum(),
     };
     let candidates: Vec<Candidate> = up_to_date_voters(facts, lag).into_iter().map(candidate).collect();
@@ -107,7 +116,7 @@ pub(crate) fn better_than_self(facts: &GroupFacts<'_>, state: &GroupState) -> BT
             || own.fitness == Fitness::TooSmall && speed.is_some()
             || clearly_better(speed, own.fitness.tokens_per_s())
     });
-    better.retain(|node| *node != facts.node && facts.may_lead(*node) && !state.tenures.is_barred(facts.uptime, *node));
+    better.retain(|node| *node != facts.node && facts.may_lead(*node) && !is_passed_over(facts, state, *node));
     better
 }
 

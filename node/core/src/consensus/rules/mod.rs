@@ -3,6 +3,7 @@
 pub(super) mod autopilot;
 pub(super) mod candidates;
 pub(super) mod facts;
+mod failed_leaders;
 pub(super) mod meeting;
 pub(super) mod phases;
 pub(super) mod sightings;

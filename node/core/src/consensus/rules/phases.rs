@@ -200,6 +200,7 @@ impl Step<'_> {
             view.wait = Some(facts.why_no_quorum() + &survey);
         }
         self.state.tenures.note(facts.uptime, view.leader, facts.state.version);
+        self.state.failed_leaders.note(facts, view.leader);
         view
     }
 

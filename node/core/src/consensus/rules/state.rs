@@ -7,6 +7,7 @@ use starling_protocol::{NodeId, Term};
 use tokio::time::Instant;
 
 use super::facts::Unfit;
+use super::failed_leaders::FailedLeaders;
 use super::meeting::{Meeting, MeetingEvent};
 use super::phases::{MEETING_EVERY, Phase, SURVEY_EVERY};
 use super::sightings::Sightings;
@@ -139,6 +140,7 @@ pub(crate) struct GroupState {
     pub(super) review_at: Option<Instant>,
     pub(super) survey_at: Option<Instant>,
     pub(super) meeting_at: Option<Instant>,
+    pub(super) failed_leaders: FailedLeaders,
     pub(super) view: LeaderView,
     /// A leader that is heard and has no quorum, and when its survey last said so.
     pub(super) leader_without_quorum: Option<(NodeId, Instant)>,
@@ -180,6 +182,7 @@ impl GroupState {
             review_at: Some(now + config.autopilot_every),
             survey_at: Some(now + SURVEY_EVERY),
             meeting_at: Some(now + MEETING_EVERY),
+            failed_leaders: FailedLeaders::default(),
             view: LeaderView::default(),
             leader_without_quorum: None,
             survey_wait: None,

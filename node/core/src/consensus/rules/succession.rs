@@ -140,7 +140,7 @@ pub(crate) struct Candidate {
     pub(crate) speed: Option<u32>,
     /// Whether the node has been alive without a break, and its disk takes writes.
     pub(crate) steady: bool,
-    /// See [`Tenures::is_barred`].
+    /// Whether its last tenure was too short, or failed.
     pub(crate) barred: bool,
     /// The running jobs that it leads.
     pub(crate) jobs: u32,
