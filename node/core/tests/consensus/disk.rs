@@ -78,3 +78,12 @@ async fn a_leader_that_cannot_log_stops_leading_says_why_and_comes_back() {
         assert_eq!(world.view(old).wait, None, "seed {seed}");
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_restarted_member_shows_its_stored_term_at_once() {
+    let mut world = World::with_group(3, 3).await;
+    let (leader, term) = world.leader().await;
+    world.crash(leader, false);
+    world.start(leader, starling_protocol::record::Role::Server).await;
+    assert_eq!(world.view(leader).term, term);
+}

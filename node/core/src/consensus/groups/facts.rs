@@ -87,7 +87,7 @@ impl Groups {
             now,
             uptime: now - self.started,
             role: metrics.state,
-            term: Term(metrics.current_term),
+            term: Term(metrics.current_term).max(group.first_term),
             raft_leader: metrics.current_leader,
             voted_for: metrics.vote.leader_id.voted_for,
             quorum_age: metrics.last_quorum_acked.map(|at| at.elapsed()),

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use openraft::RaftMetrics;
 use starling_protocol::control::ModelState;
-use starling_protocol::{Lineage, ModelName, NodeId};
+use starling_protocol::{Lineage, ModelName, NodeId, Term};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -29,6 +29,8 @@ pub(super) struct Group {
     pub(super) model: ModelName,
     /// The branch that this run is in.
     pub(super) lineage: Lineage,
+    /// The term of the stored vote when this run began. openraft's first metrics lack it.
+    pub(super) first_term: Term,
     pub(super) raft: Raft,
     pub(super) disk: Disk,
     pub(super) incoming: Incoming,

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use futures::future::BoxFuture;
 use starling_protocol::control::ModelState;
-use starling_protocol::{Lineage, ModelName, NodeId};
+use starling_protocol::{Lineage, ModelName, NodeId, Term};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -122,7 +122,14 @@ impl Groups {
         let refused = |e: &dyn std::fmt::Display| GroupError::Raft { model: model.clone(), reason: e.to_string() };
         let disk = Disk::new(Arc::new(self.store.clone()), model.clone());
         let store_failed = |source| GroupError::Store { model: model.clone(), source };
-        let (lineage, inviter) = disk.run(|d| Ok((d.lineage()?, d.inviter()?))).await.map_err(store_failed)?;
+        let stored = disk.run(|d| Ok((d.lineage()?, d.inviter()?, d.vote()?))).await;
+        let (lineage, inviter, vote) = stored.map_err(store_failed)?;
+        let first_term = Term(vote.map_or(0, |vote| vote.leader_id.term));
+        // I8: readers may look before the supervisor's first step.
+        leadership.modify(|view| {
+            view.term = view.term.max(first_term);
+            false
+        });
         let machine = StateMachine::open(disk.clone(), state.clone(), self.membership.clone());
         let machine = machine.await.map_err(store_failed)?;
         let is_quiet = may_be_quiet && needs_no_leader(&state.get());
@@ -152,6 +159,7 @@ impl Groups {
         let group = Arc::new(Group {
             model: model.clone(),
             lineage,
+            first_term,
             raft,
             disk,
             incoming: Incoming::default(),
