@@ -543,7 +543,11 @@ pub enum GroupCommand {
     #[command(after_help = "Example:\n  starling group reopen starling-byte --data ~/.starling")]
     Reopen {
         /// The model's name.
-        model: String,
+        #[arg(required_unless_present = "all")]
+        model: Option<String>,
+        /// Reopen every model that has lost the majority of its voters.
+        #[arg(long, conflicts_with = "model")]
+        all: bool,
     },
 }
 

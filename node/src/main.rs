@@ -203,7 +203,10 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Job(JobCommand::Delete { job: id }) => job::delete(&client()?, &id, json).await?,
         Command::Agent(command) => on_agents(&client()?, command, json).await?,
         Command::Model(command) => on_models(&client()?, command, json).await?,
-        Command::Group(GroupCommand::Reopen { model }) => group::reopen(&client()?, &model, json).await?,
+        Command::Group(GroupCommand::Reopen { model: Some(model), .. }) => {
+            group::reopen(&client()?, &model, json).await?
+        }
+        Command::Group(GroupCommand::Reopen { model: None, .. }) => group::reopen_all(&client()?, json).await?,
         Command::Rollout(RolloutCommand::List { job, limit }) => rollout::list(&client()?, &job, limit, json).await?,
         Command::Rollout(RolloutCommand::Export(args)) => rollout_export::export(&client()?, &args, json).await?,
         Command::Rollout(RolloutCommand::Show { id }) => rollout::show(&client()?, &id, json).await?,

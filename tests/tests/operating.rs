@@ -97,3 +97,22 @@ async fn a_paused_server_two_voters_and_a_lost_quorum_each_get_their_advice() ->
     mesh.passed();
     Ok(())
 }
+
+#[tokio::test]
+async fn a_server_that_gave_up_its_vote_is_told_how_to_get_all_its_models_back() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("reopen-all")?;
+    mesh.add("server-1", Role::Server).await?;
+    mesh.submit(0, &Job::tiny("reopen", 100_000)).await?;
+    ensure!(mesh[0].cli_json(&["group", "reopen", "--all"]).await? == serde_json::json!([]));
+    let second = mesh.add("server-2", Role::Server).await?;
+    mesh.all_vote(LIMIT).await?;
+    mesh.stop(0).await?;
+    mesh.stop(second).await?;
+    mesh.start(0).await?;
+    mesh[0].cli(&["job", "stop", "reopen"]).await?.ensure_refused(&["`starling group reopen", "--all"])?;
+    let reopened = mesh[0].cli_json(&["group", "reopen", "--all"]).await?;
+    ensure!(reopened[0]["model"] == MODEL && reopened[0]["line"]["generation"] == 1, "{reopened}");
+    mesh[0].cli_json(&["job", "stop", "reopen"]).await?;
+    mesh.passed();
+    Ok(())
+}

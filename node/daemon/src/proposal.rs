@@ -1,5 +1,6 @@
 //! Puts a user's command into a model's log, also while the model's leader changes.
 
+use crate::waits::lost_quorum;
 use starling_core::NodeCore;
 use starling_core::access::members::DecideError;
 use starling_core::models::LeaderError;
@@ -28,7 +29,7 @@ pub(crate) async fn commit(core: &NodeCore, model: &ModelName, entry: ControlEnt
         match core.models().propose_once(model, entry.clone(), since).await {
             Err(LeaderError::NoLeader { .. }) if Instant::now() < deadline => sleep(RETRY_PAUSE).await,
             Err(LeaderError::UnknownModel(_)) if drops_known_model && core.models().is_dropped(model) => return Ok(()),
-            outcome => return outcome,
+            outcome => return outcome.map_err(|error| with_remedy(core, error)),
         }
     }
 }
@@ -44,6 +45,7 @@ pub(crate) async fn decide(
     loop {
         match core.decide(model, change.clone(), signer).await {
             Err(DecideError::Leader(LeaderError::NoLeader { .. })) if Instant::now() < deadline => {}
+            Err(DecideError::Leader(error)) => return Err(DecideError::Leader(with_remedy(core, error))),
             outcome => return outcome,
         }
         sleep(RETRY_PAUSE).await;
@@ -52,4 +54,17 @@ pub(crate) async fn decide(
             return Ok(true);
         }
     }
+}
+
+/// Says what helps if the model has no leader because too many of its voters are down.
+fn with_remedy(core: &NodeCore, mut error: LeaderError) -> LeaderError {
+    if let LeaderError::NoLeader { model, tried } = &mut error
+        && core.models().get(model).is_some_and(|known| lost_quorum(core, &known).is_some())
+    {
+        *tried += &format!(
+            ". Too many of its voters are down. Start them again, or continue without them with `starling group reopen \
+             {model}`, or with `--all` for all such models"
+        );
+    }
+    error
 }

@@ -154,7 +154,15 @@ mod tests {
         let others = vec![node(true, Role::Client, agent_slots), node(false, Role::Server, 64)];
         let nodes = NodeList { nodes: [vec![node(true, Role::Server, 0); servers], others].concat() };
         let (model, version) = ("m".parse().unwrap(), PolicyVersion(0));
-        let model = ModelEntry { model, version, leader: None, job: None, served_by: Vec::new(), moved_to: None };
+        let model = ModelEntry {
+            model,
+            version,
+            leader: None,
+            lost_quorum: false,
+            job: None,
+            served_by: Vec::new(),
+            moved_to: None,
+        };
         let examined = Diagnosis { judges: vec!["tests".into()], ..Diagnosis::default() };
         Offered::new(&nodes, &ModelList { models: vec![model] }, &examined)
     }

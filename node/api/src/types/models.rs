@@ -29,6 +29,8 @@ pub struct ModelEntry {
     pub version: PolicyVersion,
     /// Null while the leader, or half of the voters, are down.
     pub leader: Option<NodeId>,
+    /// Whether half of the voters or more are down, so that no leader can be elected.
+    pub lost_quorum: bool,
     /// The running job.
     pub job: Option<JobId>,
     pub served_by: Vec<NodeId>,

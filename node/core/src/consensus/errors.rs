@@ -189,7 +189,9 @@ pub enum ReadError {
 #[derive(Debug, thiserror::Error)]
 pub enum ReopenError {
     /// This node is not in the group.
-    #[error("this node is not in the group of {0}")]
+    #[error(
+        "this node is not in the group of {0}: run this on a server that has had the model. If only a witness is left, restart that with `--role server`, and run this there"
+    )]
     NoGroup(ModelName),
     /// The group works, or another node must do it.
     #[error("no new generation of {model} is opened: {reason}")]

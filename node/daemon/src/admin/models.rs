@@ -27,11 +27,13 @@ use std::path::PathBuf;
 pub(super) fn list(node: &Node) -> ModelList {
     let core = &node.core;
     let entry = |a: &ModelAnnouncement| {
-        let leads = |node: &NodeId| core.membership().is_live(*node) && waits::lost_quorum(core, a).is_none();
+        let lost_quorum = waits::lost_quorum(core, a).is_some();
+        let leads = |node: &NodeId| core.membership().is_live(*node) && !lost_quorum;
         ModelEntry {
             model: a.model.clone(),
             version: a.version,
             leader: a.leader.map(|(node, _)| node).filter(leads),
+            lost_quorum,
             job: a.running_run,
             served_by: core.models().servers_of(&a.model),
             moved_to: core.groups().state(&a.model).map(|state| state.borrow().servers.iter().copied().collect()),

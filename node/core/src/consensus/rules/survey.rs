@@ -80,7 +80,9 @@ impl Survey {
         }
         let best = everyone().filter(|(_, s)| s.able && s.last.is_some());
         let Some((best, state)) = best.max_by_key(|(n, s)| (s.last, Reverse(*n))) else {
-            return wait("none of its live members could lead a new generation");
+            return wait(
+                "none of its live members could lead a new generation; a witness can once it is restarted with `--role server`",
+            );
         };
         // The wait is for voters that may come back. Where an owner shut a majority out, nobody can.
         let asked = asked || self.voters.difference(&self.outcasts).count() < majority(self.voters.len());
