@@ -116,3 +116,35 @@ async fn a_server_that_gave_up_its_vote_is_told_how_to_get_all_its_models_back()
     mesh.passed();
     Ok(())
 }
+
+#[tokio::test]
+async fn every_node_says_that_one_more_loss_stops_training_until_the_voter_is_back() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("voter-missing")?;
+    for name in ["server-1", "server-2", "server-3"] {
+        mesh.add(name, Role::Server).await?;
+    }
+    mesh.meet().await?;
+    mesh.submit(0, &Job::tiny("missing", 100_000)).await?;
+    mesh.all_vote(LIMIT).await?;
+    let lost = mesh[2].id()[..8].to_owned();
+    mesh.kill(2)?;
+    for node in &mesh.nodes()[..2] {
+        prints(node, "status", &["One more loss stops training", &lost]).await?;
+        prints(node, "doctor", &["voter-missing", &lost]).await?;
+        prints(node, "top", &["no voter to spare"]).await?;
+    }
+    // The log has every event that a target would get.
+    until("the notification", LIMIT, async || {
+        let log = std::fs::read_to_string(mesh[0].log()).map_err(|e| e.to_string())?;
+        if log.matches("a voter is down").count() == 1 { Ok(()) } else { Err(log) }
+    })
+    .await?;
+    mesh.start(2).await?;
+    until("the warning ends", LIMIT, async || {
+        let waits = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?["waits"].to_string();
+        if waits.contains("voter_missing") { Err(waits) } else { Ok(()) }
+    })
+    .await?;
+    mesh.passed();
+    Ok(())
+}

@@ -10,7 +10,7 @@ use starling_protocol::words::count;
 use std::time::Duration;
 
 /// Waits that need a look, the most urgent first, each in a few words. All others are as they should be.
-const URGENT: [(Reason, &str); 21] = [
+const URGENT: [(Reason, &str); 22] = [
     (Reason::DiskFailing, "Writes to the disk fail."),
     (Reason::DiskFull, "The disk is full."),
     (Reason::IdentityDoubled, "Two processes run as this node."),
@@ -28,6 +28,7 @@ const URGENT: [(Reason, &str); 21] = [
     (Reason::NoAgent, "No agent is deployed to the clients."),
     (Reason::NoHolder, "Too few nodes can store finished episodes."),
     (Reason::Trainer, "The leader cannot train the job."),
+    (Reason::VoterMissing, "A voter is down, and one more loss stops training."),
     (Reason::NoRelay, "Others cannot reach this node."),
     (Reason::PeerMissed, "A node cannot be reached."),
     (Reason::FewCopies, "Some data has too few replicas."),

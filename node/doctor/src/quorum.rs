@@ -2,7 +2,8 @@
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
-use starling_daemon::waits::{lost_quorum, witness_advice};
+use starling_api::types::waits::Reason;
+use starling_daemon::waits::{lost_quorum, missing_voters, witness_advice};
 use starling_protocol::NodeId;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::words::count;
@@ -11,6 +12,10 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let Some(node) = &target.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
     let lost = |known: &ModelAnnouncement| Some(Outcome::Fault(fault(known, &lost_quorum(&node.core, known)?)));
     let mut outcomes: Vec<Outcome> = node.core.models().list().iter().filter_map(lost).collect();
+    outcomes.extend(missing_voters(&node.core).map(|found| {
+        let remedy = Reason::VoterMissing.remedy().unwrap_or_default();
+        Outcome::Fault(Finding::new(Fault::VoterMissing, found, "the mesh survives no further failure", remedy))
+    }));
     if outcomes.is_empty() {
         outcomes.push(Outcome::Fine("no model has lost its quorum".into()));
     }

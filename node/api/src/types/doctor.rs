@@ -43,6 +43,7 @@ faults! {
     UdpDropped = "udp-dropped",
     Unreachable = "unreachable",
     QuorumLost = "quorum-lost",
+    VoterMissing = "voter-missing",
     Stalled = "stalled",
     NotifyFails = "notify-fails",
     Ticket = "ticket",

@@ -32,6 +32,8 @@ pub enum Reason {
     QuotaFull,
     /// A model has no leader that answers.
     NoLeader,
+    /// A voter of a model is down, and the loss of one more would stop training.
+    VoterMissing,
     /// The only servers that could do the work are paused.
     ServerPaused,
     /// The leader prepares the job, or cannot train it.
@@ -84,6 +86,9 @@ impl Reason {
             Self::NoLeader => {
                 "If servers are missing, start them again. If they are gone for good, `starling group reopen MODEL` \
                  continues without them."
+            }
+            Self::VoterMissing => {
+                "Start the missing node again, or add another server or a witness with `starling join TICKET --role witness`."
             }
             Self::ServerPaused => {
                 "Run `starling node resume` on a paused server; `starling node list` shows which servers are paused."

@@ -32,6 +32,7 @@ pub(crate) enum EventKind {
     Recovered,
     Alarm,
     SetAside,
+    VoterMissing,
     JobEnded,
 }
 
@@ -43,6 +44,7 @@ impl EventKind {
             Self::Recovered => "recovered",
             Self::Alarm => "alarm",
             Self::SetAside => "set_aside",
+            Self::VoterMissing => "voter_missing",
             Self::JobEnded => "job_ended",
         }
     }

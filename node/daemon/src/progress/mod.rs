@@ -11,6 +11,7 @@ use crate::dashboard::hide::without_addresses;
 use crate::guest::totals_file;
 use crate::node::Node;
 use crate::notify::{Event, EventKind};
+use crate::waits::is_one_loss_from_stopping;
 use futures::future::join_all;
 use job::{JobWatch, may_read_history};
 use pace::Pace;
@@ -32,6 +33,8 @@ const ASK_EVERY: Duration = Duration::from_secs(10);
 const SUSPENDED_AFTER: Duration = Duration::from_secs(30);
 /// The waits that a notification names as causes of a stall.
 const CAUSES_MAX: usize = 3;
+/// A missing voter is reported once it has been down for longer than a restart takes.
+const VOTER_MISSING_AFTER: Duration = Duration::from_secs(30);
 const FILE: &str = "notified.json";
 
 /// Watches until `stop`. It then looks once more and waits for the notifications, because a script stops its node as
@@ -88,6 +91,8 @@ struct ModelWatch {
     read_quiet: Option<u64>,
     /// The leader's work or wait, if it responded when it was last asked.
     leader_doing: Option<String>,
+    /// Since when the running job has had no voter to spare, and whether that was reported.
+    voter_missing: Option<(Timestamp, bool)>,
 }
 
 impl ModelWatch {
@@ -120,7 +125,19 @@ impl ModelWatch {
         if has_changed {
             events.extend(self.look_at_job(&known, look).await);
         }
+        events.extend(self.look_at_voters(&known, look));
         events
+    }
+
+    fn look_at_voters(&mut self, known: &ModelAnnouncement, look: &Look<'_>) -> Option<Event> {
+        let is_missing = known.running_job.is_some() && is_one_loss_from_stopping(&look.node.core, known);
+        self.voter_missing = is_missing.then(|| self.voter_missing.unwrap_or((look.now, false)));
+        let (since, is_reported) = self.voter_missing.as_mut()?;
+        if look.now.since(*since) < VOTER_MISSING_AFTER || std::mem::replace(is_reported, true) {
+            return None;
+        }
+        let text = "a voter is down, and one more loss stops training; `starling status` names it";
+        Some(Event::new(EventKind::VoterMissing, &known.model, self.job.as_ref()?.name.as_deref(), text))
     }
 
     async fn look_at_job(&mut self, known: &ModelAnnouncement, look: &Look<'_>) -> Vec<Event> {

@@ -1,6 +1,7 @@
 //! What a node waits for: since when, and what helps. A look every few seconds keeps it known when nobody asks.
 
 pub(crate) mod invitation;
+mod voters;
 
 use crate::node::Node;
 use crate::reach;
@@ -12,15 +13,16 @@ use starling_api::types::nodes::describe_pause;
 use starling_api::types::waits::{self, Reason};
 use starling_core::NodeCore;
 use starling_core::client::AwaitedPeer;
-use starling_core::consensus::majority;
 use starling_protocol::record::{Intake, Role};
 use starling_protocol::script::JobAgents;
 use starling_protocol::status::Blocker;
 use starling_protocol::wire::{ModelAnnouncement, WaitReason};
 use starling_protocol::words::{Quotes, count};
-use starling_protocol::{ModelName, NodeId, Timestamp};
+use starling_protocol::{ModelName, Timestamp};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
+pub(crate) use voters::is_one_loss_from_stopping;
+pub use voters::{lost_quorum, missing_voters, witness_advice};
 
 /// How often the node looks by itself.
 const LOOK_EVERY: Duration = Duration::from_secs(2);
@@ -166,7 +168,8 @@ fn found(node: &Node) -> Vec<DetectedWait> {
     let (lacks, _facts) = invitation::standing(node);
     let lacks = lacks.into_iter().map(|message| DetectedWait::new(Reason::NoInvitation, "", message));
     let mut found: Vec<DetectedWait> = apart.chain(doubled).chain(hidden).chain(lacks).collect();
-    found.extend(quorums(core));
+    found.extend(voters::quorums(core));
+    found.extend(missing_voters(core).map(|text| DetectedWait::new(Reason::VoterMissing, "", text).untold()));
     found.extend(missed(node));
     found.extend(agents(node));
     let is_told = found.iter().any(|wait| wait.reason == Reason::NoModel);
@@ -200,45 +203,6 @@ fn are_servers_paused(core: &NodeCore) -> bool {
     let mut servers = core.membership().live_records();
     servers.retain(|record| record.roles.contains(&Role::Server));
     !servers.is_empty() && servers.iter().all(|record| record.paused.is_some())
-}
-
-/// The advice to add a witness, if a model has two voters: a majority of two is both.
-#[must_use]
-pub fn witness_advice(core: &NodeCore) -> Option<String> {
-    let is_fragile = |known: &ModelAnnouncement| known.voters.len() == 2 && lost_quorum(core, known).is_none();
-    let models = core.models().list().into_iter().filter(is_fragile);
-    let models: Vec<String> = models.map(|known| known.model.to_string()).collect();
-    let (first, others) = models.split_first()?;
-    let models = match others.len() {
-        0 => format!("model {first} has"),
-        n => format!("model {first} and {} have", count(n, "other model")),
-    };
-    Some(format!(
-        "{models} two voters, so training stops if either of them fails. Add a witness on a third machine: `starling \
-         join TICKET --role witness`"
-    ))
-}
-
-/// Running jobs whose models have lost their quorum, for nodes outside their groups: members know it first-hand.
-fn quorums(core: &NodeCore) -> Vec<DetectedWait> {
-    let mut models = core.models().running();
-    models.retain(|known| core.groups().leadership(&known.model).is_none());
-    let lost = |known: &ModelAnnouncement| {
-        let gone: Vec<String> = lost_quorum(core, known)?.iter().map(NodeId::short).collect();
-        let (model, voters) = (&known.model, count(known.voters.len(), "voter"));
-        let message =
-            format!("model {model} has {voters}, and cannot elect a leader while these are down: {}", gone.join(", "));
-        Some(DetectedWait::new(Reason::NoLeader, model, message))
-    };
-    models.iter().filter_map(lost).collect()
-}
-
-/// The voters of a model that are gone, if the others are no majority. An announcement names the last leader that there
-/// was, also when nobody can lead any more.
-#[must_use]
-pub fn lost_quorum(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Vec<NodeId>> {
-    let gone: Vec<NodeId> = announced.voters.iter().copied().filter(|v| !core.membership().is_live(*v)).collect();
-    (!gone.is_empty() && announced.voters.len() - gone.len() < majority(announced.voters.len())).then_some(gone)
 }
 
 /// Peers that cannot be reached and for which something may wait.
