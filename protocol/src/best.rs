@@ -66,8 +66,10 @@ impl Run<'_> {
     /// The best evaluation of each comparison that has any, with its step.
     fn best_evaluations(&self) -> Vec<(u64, &EvaluationCompleted)> {
         let best = self.comparisons().into_iter().filter_map(|jobs| {
-            let all = jobs.iter().flat_map(|job| job.evaluations.iter().map(|it| (job.step_of(it.phase), it)));
-            all.reduce(|best, next| if jobs[0].is_better(next.1, best.1) { next } else { best })
+            jobs.iter().fold(None, |best: Option<(u64, &EvaluationCompleted)>, job| {
+                let own = job.evaluations.best_after(best.map(|(_, it)| it), |a, b| job.is_better(a, b));
+                own.map(|it| (job.step_of(it.phase), it)).or(best)
+            })
         });
         best.collect()
     }

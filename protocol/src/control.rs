@@ -112,6 +112,9 @@ pub enum Refusal {
     /// A run that runs or waits cannot be deleted.
     #[error("job {0} is not over; stop it first")]
     NotOver(JobId),
+    /// Another creation of the model came first.
+    #[error("a model of this name has just been created from other weights")]
+    OtherWeights,
 }
 
 /// The weights that a job's policy is compared with, or that its adapters lie on.
@@ -310,7 +313,7 @@ impl ModelState {
             } else {
                 job.sets.fill(SetProgress::default());
             }
-            job.evaluations.retain(|e| !gone.contains(&e.version));
+            job.evaluations.to_mut().retain(|e| !gone.contains(&e.version));
             // A job that was finished has steps to do again.
             if job.end == Some(JobEnd::Finished) {
                 job.end = None;
@@ -338,7 +341,8 @@ impl ModelState {
         match entry {
             ControlEntry::ModelCreated { model, weights, files, roster, fork } => {
                 if self.model.is_some() {
-                    return Ok(Applied::Already);
+                    let is_same = roster.id == self.roster.id || self.weights.as_ref() == Some(weights);
+                    return if is_same { Ok(Applied::Already) } else { Err(Refusal::OtherWeights) };
                 }
                 self.roster = roster.clone();
                 self.model = Some(model.clone());

@@ -104,6 +104,18 @@ bytes_id!(
     /// with it: the number tells the old store from the new one.
     StoreId, 16, "32 hexadecimal digits");
 bytes_id!(
+    /// A model, apart from its name. Two parts of a mesh that cannot see each other may both create a model of one name.
+    ModelId, 8, "16 hexadecimal digits");
+
+impl ModelId {
+    /// Whether both ids are known, and belong to different models.
+    #[must_use]
+    pub fn differ(a: Option<Self>, b: Option<Self>) -> bool {
+        a.zip(b).is_some_and(|(a, b)| a != b)
+    }
+}
+
+bytes_id!(
     /// An invitation: the first 8 bytes of blake3 of its public key.
     GrantId, 8, "16 hexadecimal digits");
 bytes_id!(

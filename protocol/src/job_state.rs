@@ -2,6 +2,7 @@
 
 use crate::assignment::EvalPhase;
 use crate::difficulty::{Difficulties, GroupOutcome};
+use crate::evaluations::Evaluations;
 use crate::ids::{JobId, NodeId};
 use crate::job::JobSpec;
 use crate::mix::SetProgress;
@@ -46,7 +47,7 @@ pub struct JobState {
     /// Progress in each task set as of the last step, which may say more behind them: [`crate::step::StepCommitted::sets`].
     pub sets: Vec<SetProgress>,
     /// Finished evaluations.
-    pub evaluations: Vec<EvaluationCompleted>,
+    pub evaluations: Evaluations,
     /// Cause of its end; `None` while it runs or waits.
     pub end: Option<JobEnd>,
     /// What its steps have shown of the tasks of each set, if it [draws by that](JobSpec::draw_by_difficulty).
@@ -82,7 +83,7 @@ impl JobState {
             spec,
             at,
             steps: 0,
-            evaluations: Vec::new(),
+            evaluations: Evaluations::default(),
             end: None,
             difficulties: Vec::new(),
             lowest_rewards: BTreeMap::new(),
@@ -111,7 +112,7 @@ impl JobState {
         for (set, score) in &evaluation.scores {
             self.note_reward(set, score.limit_reward.unwrap_or(0.0));
         }
-        self.evaluations.push(evaluation);
+        self.evaluations.to_mut().push(evaluation);
     }
 
     /// Adds the outcomes of a step's groups to [`JobState::difficulties`].

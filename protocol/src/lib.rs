@@ -30,6 +30,7 @@ pub mod deployment;
 pub mod difficulty;
 pub mod draw;
 pub mod episode;
+pub mod evaluations;
 pub mod field;
 pub mod files;
 pub mod formula;
@@ -82,8 +83,8 @@ pub mod wire;
 pub mod words;
 
 pub use ids::{
-    EpisodeId, EpisodeKey, GrantId, GroupId, Hash, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId,
-    TaskRef, Term,
+    EpisodeId, EpisodeKey, GrantId, GroupId, Hash, JobId, ModelId, ModelName, NodeId, PolicyVersion, RolloutId,
+    StoreId, TaskRef, Term,
 };
 pub use lineage::{Branch, Lineage};
 pub use time::Timestamp;

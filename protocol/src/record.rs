@@ -1,7 +1,7 @@
 //! Node records: a node's signed description of itself, with a sequence number.
 
 use crate::codec::{DecodeError, decode, encode};
-use crate::ids::{ModelName, NodeId, PolicyVersion, StoreId};
+use crate::ids::{ModelId, ModelName, NodeId, PolicyVersion, StoreId};
 use crate::roster::Credential;
 use crate::signed::{Domain, Signature, Signer, Verifier};
 use crate::time::Timestamp;
@@ -68,6 +68,9 @@ impl std::str::FromStr for Role {
 pub struct HostedModel {
     /// The model's name.
     pub model: ModelName,
+    /// Tells it from another model of that name.
+    #[serde(default)]
+    pub id: Option<ModelId>,
     /// The version that answers requests now.
     pub version: PolicyVersion,
     /// Sequences running and waiting.
@@ -254,6 +257,11 @@ impl NodeRecord {
             }
         }
     }
+    /// The model with this name and id, if the node hosts it.
+    #[must_use]
+    pub fn hosted(&self, model: &ModelName, id: Option<ModelId>) -> Option<&HostedModel> {
+        self.models.iter().find(|hosted| hosted.model == *model && !ModelId::differ(hosted.id, id))
+    }
     /// Whether the node has `role`.
     #[must_use]
     pub fn has(&self, role: Role) -> bool {
@@ -331,6 +339,7 @@ mod tests {
         let name = |number| ModelName::new(format!("an-experiment-with-the-number-{number}")).unwrap();
         let hosted = |number| HostedModel {
             model: name(number),
+            id: Some(ModelId([7; 8])),
             version: PolicyVersion(1000),
             queue: 0,
             fitness: Fitness::TooSmall,

@@ -197,6 +197,12 @@ fn named(owners: &[NodeId]) -> String {
 }
 
 impl Roster {
+    /// The id of the model that this roster was founded for. Each creation founds its own.
+    #[must_use]
+    pub fn model_id(&self) -> Option<crate::ModelId> {
+        self.id.0.first_chunk().copied().map(crate::ModelId).filter(|_| !self.is_empty())
+    }
+
     /// The first roster of `model`, made at `at`.
     #[must_use]
     pub fn founded(

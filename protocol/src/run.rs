@@ -181,20 +181,23 @@ impl<'a> Run<'a> {
         }
     }
 
-    /// All evaluations, with the run's id and numbers.
+    /// The number of its evaluations.
     #[must_use]
-    pub fn evaluations(&self) -> Vec<EvaluationCompleted> {
-        if !self.trains() {
-            // It may have run on a copy, whose versions mean nothing to users.
-            let origin = self.origin();
-            let of_origin = |it: &EvaluationCompleted| {
-                let (step, version) = origin.as_ref().map_or((0, it.version), |origin| (origin.step, origin.version));
-                EvaluationCompleted { step, version, ..it.clone() }
-            };
-            return self.first_job().evaluations.iter().map(of_origin).collect();
-        }
-        let last = self.current_job().job;
-        let numbered = |job: &JobState, evaluation: &EvaluationCompleted| {
+    pub fn evaluation_count(&self) -> usize {
+        self.jobs().map(|job| job.evaluations.len()).sum()
+    }
+
+    /// The evaluations behind the first `skipped`, with the run's id and numbers. No further one is added once they have
+    /// `len_bytes`.
+    #[must_use]
+    pub fn evaluations(&self, skipped: usize, len_bytes: usize) -> Vec<EvaluationCompleted> {
+        let (last, origin) = (self.current_job().job, self.origin());
+        let numbered = |(job, evaluation): (&JobState, &EvaluationCompleted)| {
+            if !self.trains() {
+                // It may have run on a copy, whose versions mean nothing to users.
+                let (step, version) = origin.as_ref().map_or((0, evaluation.version), |it| (it.step, it.version));
+                return EvaluationCompleted { step, version, ..evaluation.clone() };
+            }
             let step = job.step_of(evaluation.phase);
             let phase = match evaluation.phase {
                 EvalPhase::Start if step == self.first_step() => EvalPhase::Start,
@@ -203,7 +206,15 @@ impl<'a> Run<'a> {
             };
             EvaluationCompleted { job: self.id(), phase, step, ..evaluation.clone() }
         };
-        self.jobs().flat_map(|job| job.evaluations.iter().map(move |it| numbered(job, it))).collect()
+        let all = self.jobs().flat_map(|job| job.evaluations.iter().map(move |it| (job, it)));
+        let mut taken_bytes = 0;
+        let has_room = |(_, evaluation): &(&JobState, &EvaluationCompleted)| {
+            taken_bytes < len_bytes && {
+                taken_bytes += crate::codec::encode(evaluation).len();
+                true
+            }
+        };
+        all.skip(skipped).take_while(has_room).map(numbered).collect()
     }
 
     /// The version of another run from which this one began, or which it evaluates.

@@ -133,6 +133,9 @@ pub struct JobStatus {
     pub end: Option<JobEnd>,
     /// Finished evaluations.
     pub evaluations: Vec<EvaluationCompleted>,
+    /// Their number. Between nodes, `evaluations` has only the first ones, and the others travel in pages.
+    #[serde(default)]
+    pub evaluation_count: usize,
     /// Time of submission, on the submitting node's clock.
     pub at: Timestamp,
     /// Whether callers bring its tasks.
@@ -274,6 +277,7 @@ impl PrintedFormula {
     }
 }
 
+/// The status without the evaluations.
 impl From<&Run<'_>> for JobStatus {
     fn from(run: &Run<'_>) -> Self {
         let (first, job, best_step) = (run.first_job(), run.current_job(), run.best_step());
@@ -297,7 +301,8 @@ impl From<&Run<'_>> for JobStatus {
             size_bytes: 0,
             end: job.end.clone(),
             failure: job.failure.clone(),
-            evaluations: run.evaluations(),
+            evaluations: Vec::new(),
+            evaluation_count: run.evaluation_count(),
             at: first.at,
             callers: job.spec.has_callers_tasks(),
             group_size: job.spec.group_size,

@@ -20,9 +20,9 @@ pub use writer::FilesWriter;
 use crate::blobs;
 use crate::error::StoreError;
 use crate::named;
-use crate::schema::corrupt_file_key;
 use crate::schema::{
-    FILE_PREFIX, PARTIAL_FILE_SUFFIX, file_chunk_prefix, file_key, hash_at_end, prefix_end, successor,
+    CORRUPT_FILE_PREFIX, FILE_PREFIX, PARTIAL_FILE_SUFFIX, corrupt_file_key, file_chunk_prefix, file_key, hash_at_end,
+    prefix_end, successor,
 };
 use crate::store::{Batch, Durability, Family, FileOp, Store};
 use starling_protocol::Hash;
@@ -71,6 +71,15 @@ pub fn manifest_of(store: &dyn Store, file: Hash) -> Result<Option<Manifest>, St
 pub fn has_file(store: &dyn Store, manifest: &Manifest) -> Result<bool, StoreError> {
     Ok(manifest_of(store, manifest.hash)?.is_some_and(|stored| stored == *manifest)
         && !is_marked(store, manifest.hash)?)
+}
+
+/// The number of files that were found corrupt, and have been neither mended nor deleted.
+///
+/// # Errors
+/// As [`Store::get`].
+pub fn corrupt_count(store: &dyn Store) -> Result<usize, StoreError> {
+    let end = prefix_end(CORRUPT_FILE_PREFIX);
+    Ok(store.scan(Family::Meta, CORRUPT_FILE_PREFIX, end.as_deref(), usize::MAX)?.len())
 }
 
 fn is_marked(store: &dyn Store, file: Hash) -> Result<bool, StoreError> {

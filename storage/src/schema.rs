@@ -45,10 +45,13 @@ pub fn file_key(file: Hash) -> Vec<u8> {
     [FILE_PREFIX, &file.0].concat()
 }
 
+/// The beginning of each [`corrupt_file_key`].
+pub const CORRUPT_FILE_PREFIX: &[u8] = b"corrupt_file/";
+
 /// Key in `Meta` that is there while a file waits for its corrupt chunks to be fetched again.
 #[must_use]
 pub fn corrupt_file_key(file: Hash) -> Vec<u8> {
-    [b"corrupt_file/".as_slice(), &file.0].concat()
+    [CORRUPT_FILE_PREFIX, &file.0].concat()
 }
 
 /// Prefix of the keys in `Meta` that have the places of a chunk in files; the file's hash follows.

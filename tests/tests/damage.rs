@@ -1,8 +1,9 @@
-//! A lone server whose write-ahead log is damaged goes on training.
+//! A lone server whose write-ahead log or weights are damaged goes on training.
 
 use anyhow::{Context, ensure};
 use starling_protocol::PolicyVersion;
-use starling_tests::{Job, Role, TestMesh, TestNode, until};
+use starling_tests::weights::stored_files;
+use starling_tests::{Job, MODEL, Role, TestMesh, TestNode, until};
 use std::path::PathBuf;
 use std::time::Duration;
 
@@ -78,6 +79,48 @@ async fn a_lone_server_trains_on_after_a_torn_write_and_after_the_salvage_of_ear
     ensure!(report["salvaged"].as_str().is_some_and(|lost| lost.contains("intact write")), "{report}");
     mesh.start(server).await?;
     // The lost writes may have had steps, whose numbers must not be given again.
+    ensure!(train_and_kill(&mut mesh, server).await?.generation() == 1);
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_lone_server_with_corrupt_weights_names_the_command_with_which_it_trains_on() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("corrupt-weights")?;
+    let server = mesh.add("server", Role::home(4)?).await?;
+    mesh.submit(server, &Job { groups_per_step: 8, group_size: 4, ..Job::tiny("long", 10_000) }).await?;
+    mesh.reach(3, LIMIT).await?;
+    mesh[server].cli_json(&["job", "stop", "long"]).await?;
+    mesh[server].cli(&["group", "reopen", MODEL]).await?.ensure_refused(&["its leader is"])?;
+    let listed = mesh[server].cli_json(&["checkpoint", "list"]).await?;
+    let steps = listed["models"][0]["steps"].as_array().context("steps")?;
+    let [.., before, newest] = steps.as_slice() else { anyhow::bail!("too few steps: {listed}") };
+    ensure!(before["weights"] != newest["weights"], "the last step trained nothing: {listed}");
+    let exported = mesh.root().join("newest");
+    mesh[server].cli_json(&["checkpoint", "export", MODEL, "--out", &exported.display().to_string()]).await?;
+    let mut weights = std::fs::read(exported.join("model.safetensors"))?;
+    mesh.stop(server).await?;
+
+    let mut files = stored_files(mesh[server].data()).into_iter().map(|(path, _)| path);
+    let file = files.find(|path| std::fs::read(path).is_ok_and(|it| it == weights)).context("the newest weights")?;
+    *weights.last_mut().context("a byte")? ^= 1;
+    std::fs::remove_file(&file)?;
+    std::fs::write(file, weights)?;
+    mesh.start(server).await?;
+    // A model without a job is loaded when somebody needs it.
+    mesh.submit(server, &Job { from_mesh: true, ..Job::tiny("next", 10_000) }).await?;
+    until("the status and the doctor name the remedy", LIMIT, async || {
+        for command in ["status", "doctor"] {
+            let output = mesh[server].cli(&[command]).await.map_err(|e| format!("{e:#}"))?.stdout;
+            if !(output.contains("corrupt") && output.contains("group reopen")) {
+                return Err(output);
+            }
+        }
+        Ok(())
+    })
+    .await?;
+    let reopened = mesh[server].cli_json(&["group", "reopen", MODEL]).await?;
+    ensure!(reopened["line"]["steps"] == before["version"], "{reopened}, expected {before}");
     ensure!(train_and_kill(&mut mesh, server).await?.generation() == 1);
     mesh.passed();
     Ok(())

@@ -122,6 +122,7 @@ impl Liar {
         let fitness = Fitness::Trains { tokens_per_s: u32::MAX };
         let hosted = HostedModel {
             model: self.model.clone(),
+            id: None,
             version: PolicyVersion(1),
             queue: 0,
             fitness,
@@ -156,7 +157,7 @@ impl Liar {
     /// Asks each of `peers`, as the leader is among them. `None`: all refused to talk about it.
     async fn ask(&self, peers: &[NodeId], ask: Ask) -> anyhow::Result<Option<LeaderReply>> {
         for peer in peers {
-            let call = LeaderCall { model: self.model.clone(), ask: ask.clone() };
+            let call = LeaderCall { model: self.model.clone(), id: None, ask: ask.clone() };
             match self.call(*peer, Service::Leader, &call).await {
                 Ok(LeaderReply::NotLeader(_)) | Err(_) => {}
                 Ok(reply) => return Ok(Some(reply)),

@@ -148,3 +148,38 @@ async fn every_node_says_that_one_more_loss_stops_training_until_the_voter_is_ba
     mesh.passed();
     Ok(())
 }
+
+#[tokio::test]
+async fn two_models_of_one_name_train_apart_and_each_server_commands_its_own() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("name-conflict")?;
+    let names = ["first", "second"];
+    for name in names {
+        mesh.add(name, Role::home(2)?).await?;
+    }
+    mesh.meet().await?;
+    mesh.stop(1).await?;
+    mesh.submit(0, &Job::tiny(names[0], 100_000)).await?;
+    mesh.stop(0).await?;
+    mesh.start(1).await?;
+    mesh.submit(1, &Job::tiny(names[1], 100_000)).await?;
+    mesh.start(0).await?;
+    for (i, name) in names.into_iter().enumerate() {
+        let own = format!("uses the one on {},", &mesh[i].id()[..8]);
+        prints(&mesh[i], "status", &["2 different models are named", &own]).await?;
+        prints(&mesh[i], "doctor", &["name-conflict", "model copy"]).await?;
+        mesh.caught_up(i, mesh.version_of(i).await? + 2, LIMIT).await?;
+        let jobs = mesh[i].cli(&["job", "list"]).await?.stdout;
+        ensure!(jobs.contains(name) && !jobs.contains(names[1 - i]), "{jobs}");
+    }
+    mesh[1].cli_json(&["job", "stop", names[1]]).await?;
+    mesh[1].cli_json(&["model", "copy", MODEL, "renamed"]).await?;
+    mesh[1].cli_json(&["model", "drop", MODEL]).await?;
+    until("the warning ends", LIMIT, async || {
+        let waits = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?["waits"].to_string();
+        if waits.contains("name_conflict") { Err(waits) } else { Ok(()) }
+    })
+    .await?;
+    mesh.caught_up(0, mesh.version_of(0).await? + 2, LIMIT).await?;
+    mesh.passed();
+    Ok(())
+}

@@ -10,9 +10,10 @@ use starling_protocol::words::count;
 use std::time::Duration;
 
 /// Waits that need a look, the most urgent first, each in a few words. All others are as they should be.
-const URGENT: [(Reason, &str); 22] = [
+const URGENT: [(Reason, &str); 24] = [
     (Reason::DiskFailing, "Writes to the disk fail."),
     (Reason::DiskFull, "The disk is full."),
+    (Reason::WeightsCorrupt, "A model's newest weights are corrupt."),
     (Reason::IdentityDoubled, "Two processes run as this node."),
     (Reason::ClockWrong, "The clocks of nodes are hours apart."),
     (Reason::PeersUnreachable, "No other node can be reached."),
@@ -28,6 +29,7 @@ const URGENT: [(Reason, &str); 22] = [
     (Reason::NoAgent, "No agent is deployed to the clients."),
     (Reason::NoHolder, "Too few nodes can store finished episodes."),
     (Reason::Trainer, "The leader cannot train the job."),
+    (Reason::NameConflict, "Different models have the same name."),
     (Reason::VoterMissing, "A voter is down, and one more loss stops training."),
     (Reason::NoRelay, "Others cannot reach this node."),
     (Reason::PeerMissed, "A node cannot be reached."),

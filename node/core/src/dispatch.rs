@@ -16,7 +16,7 @@ use starling_protocol::wire::{
     ANNOUNCED_MAX, Ask, BlobCall, BlobReply, FRAME_LEN_BYTES_MAX, GOSSIP_LEN_BYTES_MAX, Generate, GenerateFrame,
     Gossip, JobAsk, LeaderCall, LeaderReply, RolloutAnnouncement, RolloutReply, ScoringReply, Service, Topic,
 };
-use starling_protocol::{Hash, Lineage, ModelName, NodeId};
+use starling_protocol::{Hash, Lineage, ModelId, ModelName, NodeId};
 use starling_transport::{FrameStream, Inbound, InboundError, Verdict};
 use std::sync::Arc;
 use std::time::Duration;
@@ -37,7 +37,12 @@ impl Inbound for Dispatch {
     async fn on_call(&self, from: NodeId, service: Service, body: Bytes) -> Result<Bytes, InboundError> {
         let (core, services) = (&self.0, self.0.services());
         let request = Request::decode(service, &body)?;
-        if let Request::Leader(LeaderCall { model, ask: Ask::Propose { .. } | Ask::Job(_) }) = &request {
+        if let Request::Leader(call) = &request
+            && ModelId::differ(call.id, services.groups.model_id(&call.model))
+        {
+            return Ok(encode(&LeaderReply::OtherModel).into());
+        }
+        if let Request::Leader(LeaderCall { model, ask: Ask::Propose { .. } | Ask::Job(_), .. }) = &request {
             services.groups.wake_for(from, model).await;
         }
         core.note_work(from, &request);
@@ -104,10 +109,12 @@ impl Inbound for Dispatch {
             (Topic::Nodes, Ok(Gossip::Node(signed))) => core.membership().on_record(&signed, &**core.verifier()),
             // Announcements also come in replies, so the directory checks their permission itself.
             (Topic::Models, Ok(Gossip::Model(a))) => {
-                core.groups().note_branch(&a.model, from, a.branch);
                 let verdict = core.models().on_announcement(from, a.clone());
-                if verdict == Verdict::Accept && !a.dropped {
-                    core.groups().on_announcement(&a);
+                if !ModelId::differ(a.id, core.services().model_id(&a.model)) {
+                    core.groups().note_branch(&a.model, from, a.branch);
+                    if verdict == Verdict::Accept && !a.dropped {
+                        core.groups().on_announcement(&a);
+                    }
                 }
                 verdict
             }
@@ -137,7 +144,7 @@ impl NodeCore {
 
     /// Tells a group without a leader that `request` needs one, since an idle group opens no new branch.
     fn note_work(&self, from: NodeId, request: &Request) {
-        let Request::Leader(LeaderCall { model, ask }) = request else { return };
+        let Request::Leader(LeaderCall { model, ask, .. }) = request else { return };
         let groups = self.groups();
         let is_leaderless = || groups.leadership(model).is_some_and(|view| view.borrow().leader.is_none());
         let Some(state) = groups.state(model).filter(|_| ask.is_work() && is_leaderless()) else { return };
@@ -156,14 +163,14 @@ impl NodeCore {
 
     /// Names the leader for a request that only the leader serves, whose roster is the newest.
     fn redirect(&self, request: &Request) -> Option<LeaderReply> {
-        let Request::Leader(LeaderCall { model, ask }) = request else { return None };
+        let Request::Leader(LeaderCall { model, ask, .. }) = request else { return None };
         let view = self.groups().leadership(model).map(|view| view.get());
         let other = view.as_ref().and_then(|view| view.leader).filter(|leader| *leader != self.node());
         let is_elsewhere = match ask {
             Ask::Job(_) => !view.is_some_and(|view| view.is_self),
             // Every voter heeds an owner's decision.
             Ask::Propose { .. } => view.is_none() || other.is_some() && request.action().0 != Action::Decide,
-            Ask::Status | Ask::NextVersion { .. } | Ask::LeaseClock => view.is_none(),
+            Ask::Status | Ask::NextVersion { .. } | Ask::LeaseClock | Ask::Evaluations { .. } => view.is_none(),
             Ask::Join { .. } | Ask::Survey | Ask::Meet { .. } | Ask::StepsOfRun(_) | Ask::Resign => false,
         };
         is_elsewhere.then_some(LeaderReply::NotLeader(other))
@@ -189,7 +196,7 @@ impl NodeCore {
             Request::Scoring(_) => {
                 encode(&ScoringReply::Refused { retryable: denied.is_pending, reason: why, is_full: false })
             }
-            Request::Leader(LeaderCall { model, ask: Ask::Job(ask) }) => match self.leader(&model) {
+            Request::Leader(LeaderCall { model, ask: Ask::Job(ask), .. }) => match self.leader(&model) {
                 Some(leader) => encode(&leader.on_denied(ask, denied)),
                 None => encode(&LeaderReply::NotLeader(None)),
             },
@@ -224,10 +231,10 @@ impl NodeCore {
     }
 
     async fn on_leader_call(self: &Arc<Self>, from: NodeId, call: LeaderCall) -> Result<LeaderReply, InboundError> {
-        let (groups, LeaderCall { model, ask }) = (self.groups(), call);
+        let (groups, LeaderCall { model, id, ask }) = (self.groups(), call);
         let no_leader = || LeaderReply::NotLeader(None);
         match ask {
-            Ask::Join { lineage } => self.on_join(from, &model, &lineage).await,
+            Ask::Join { lineage } => self.on_join(from, (&model, id), &lineage).await,
             Ask::Survey => Ok(LeaderReply::MemberState(groups.on_survey(from, &model).await)),
             Ask::Meet { branch, pause } => Ok(groups.on_meet(from, &model, branch, pause).await),
             Ask::StepsOfRun(job) => Ok(self.on_steps_of_run(&model, job).await),
@@ -238,6 +245,9 @@ impl NodeCore {
             Ask::Propose { entry, since } if groups.has_applied(&model, &entry, since).await => Ok(LeaderReply::Done),
             Ask::Propose { entry, .. } => Ok(groups.on_propose(from, &model, *entry).await),
             Ask::LeaseClock => Ok(self.leader(&model).map_or_else(no_leader, |l| LeaderReply::LeaseClock(l.now()))),
+            Ask::Evaluations { job, skipped } => {
+                Ok(LeaderReply::Evaluations(self.evaluations_for(from, &model, job, skipped)))
+            }
             Ask::Status => Ok(self.status_for(from, &model)),
             Ask::NextVersion { known } => {
                 let Some(mut state) = groups.state(&model) else { return Ok(no_leader()) };
@@ -268,13 +278,13 @@ impl NodeCore {
     async fn on_join(
         self: &Arc<Self>,
         from: NodeId,
-        model: &ModelName,
+        (model, id): (&ModelName, Option<ModelId>),
         lineage: &Lineage,
     ) -> Result<LeaderReply, InboundError> {
         if !self.has(Role::Server) && !self.has(Role::Witness) {
             return Ok(LeaderReply::Refused("this node is neither server nor witness".into()));
         }
-        match self.groups().on_join(from, model, lineage).await {
+        match self.groups().on_join(from, (model, id), lineage).await {
             Ok(()) => {
                 self.adopt_group(model);
                 Ok(LeaderReply::Joined { store: self.groups().store_id() })

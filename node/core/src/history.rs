@@ -16,10 +16,10 @@ use starling_storage::{Store, StoreError, steps};
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 
-/// A reply may have the difficulties of a million tasks, or a thousand evaluations.
-const ASK_LIMIT: Duration = Duration::from_secs(10);
-/// A page of jobs takes no further one at this length.
-const PAGE_LEN_BYTES: usize = 256 << 10;
+/// A reply may have the difficulties of a million tasks.
+pub(crate) const ASK_LIMIT: Duration = Duration::from_secs(10);
+/// A page of jobs or evaluations takes no further one at this length.
+pub(crate) const PAGE_LEN_BYTES: usize = 256 << 10;
 /// Holders say within this time that they lack an optimizer state. A fetch that takes longer has found it.
 const STATE_MISSED_WITHIN: Duration = Duration::from_secs(3);
 /// The most runs that a model card goes back.
@@ -50,6 +50,9 @@ impl NodeCore {
                     let is_last = !has_more || page.is_empty();
                     all.extend(page);
                     if is_last {
+                        for job in &mut all {
+                            self.add_evaluations(model, job).await?;
+                        }
                         return Ok(all);
                     }
                 }
@@ -69,7 +72,7 @@ impl NodeCore {
         }
     }
 
-    /// The run of `model` to which `job` belongs.
+    /// The run of `model` to which `job` belongs, without its [evaluations](Self::add_evaluations).
     ///
     /// # Errors
     /// When no member of the model's group responds.
@@ -99,7 +102,13 @@ impl NodeCore {
         let call = HistoryCall::Version { job, name: name.map(Into::into), resumes };
         loop {
             match self.ask_group(model, call.clone(), Recency::Any).await? {
-                HistoryReply::Version(found) => return Ok(found.map(|found| *found)),
+                HistoryReply::Version(Err(why)) => return Ok(Err(why)),
+                HistoryReply::Version(Ok(mut found)) => {
+                    for (run, _) in &mut found.ancestors {
+                        self.add_evaluations(model, run).await?;
+                    }
+                    return Ok(Ok(*found));
+                }
                 HistoryReply::NotYet => sleep(Duration::from_millis(200)).await,
                 _ => return Err(QuestionError::UnexpectedHistory(model.clone())),
             }
@@ -225,7 +234,8 @@ fn page(state: &ModelState, skipped: usize) -> HistoryReply {
         if len_bytes >= PAGE_LEN_BYTES {
             return HistoryReply::Jobs(jobs, true);
         }
-        let job = JobStatus { size_bytes: freed_bytes.get(&run.id()).copied().unwrap_or_default(), ..run.into() };
+        let size_bytes = freed_bytes.get(&run.id()).copied().unwrap_or_default();
+        let job = JobStatus { size_bytes, evaluations: run.evaluations(0, PAGE_LEN_BYTES), ..run.into() };
         len_bytes += encode(&job).len();
         jobs.push(job);
     }

@@ -189,6 +189,7 @@ impl Hosting {
             let is_full = snapshot.admitted.waits.contains_key(model);
             Some(HostedModel {
                 model: model.clone(),
+                id: self.services.model_id(model),
                 version: h.version,
                 queue: u32::try_from(h.engine.queue()).unwrap_or(u32::MAX),
                 fitness: if failure.is_some() || is_full { Fitness::TooSmall } else { h.fitness },

@@ -15,6 +15,7 @@ mod deadlines;
 pub mod disk_health;
 mod dispatch;
 mod episode_list;
+mod evaluations;
 mod history;
 pub mod hosting;
 pub mod leader;

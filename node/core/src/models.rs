@@ -1,5 +1,6 @@
 //! The directory of the mesh's models, also for a node without a group: leader, voters and servers of each.
 
+mod conflicts;
 mod digest;
 mod lease_clocks;
 mod rosters;
@@ -11,6 +12,7 @@ use crate::blobs::Swarm;
 use crate::deadlines::Deadlines;
 use crate::membership::Membership;
 use crate::runtime::spawn;
+pub use conflicts::NameConflict;
 use digest::Digests;
 use lease_clocks::LeaseClocks;
 use parking_lot::{Mutex, MutexGuard};
@@ -24,7 +26,7 @@ use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::wire::{
     Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, ModelAnnouncement, ModelsCall, ModelsReply, Service,
 };
-use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, Term};
+use starling_protocol::{JobId, ModelId, ModelName, NodeId, PolicyVersion, Term};
 use starling_transport::{SharedTransport, Verdict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -99,6 +101,10 @@ struct DirectoryEntry {
     is_drop_confirmed: bool,
     /// Whether this node has heard of a job that takes untrusted nodes. Between such jobs the model stays listed.
     was_open: bool,
+    /// Whether this node is in the model's group.
+    is_member: bool,
+    /// The voters of the other models of this name.
+    namesakes: BTreeMap<ModelId, Vec<NodeId>>,
 }
 
 impl std::fmt::Debug for Models {
@@ -137,6 +143,9 @@ impl Models {
         let level = self.authorization.level_for(&a.model, from);
         let counts = Action::AnnounceModel.permission().is_granted(level, Strangers::Off);
         let is_own = from == self.transport.local();
+        if let Some(verdict) = self.on_namesake(from, &a) {
+            return verdict;
+        }
         if !is_own && !self.ask_for_roster(from, &a, counts) && !counts {
             self.refuse(from);
         }
@@ -180,11 +189,15 @@ impl Models {
         let rank = |a: &ModelAnnouncement| (a.branch, term(a), a.version);
         let (model, heard, is_drop_confirmed) = (a.model.clone(), Instant::now(), a.dropped && is_confirmed);
         let (prevails, is_open) = (self.prevails_by_life(from, &a), a.strangers().may_serve());
+        let is_member = from == self.transport.local();
         let mut known = self.lock();
         let is_full = known.len() >= MODELS_MAX;
         match known.get_mut(&model) {
+            Some(old) if ModelId::differ(a.id, old.announced.id) => return Verdict::Ignore,
             Some(old) => {
                 old.heard = heard;
+                old.is_member |= is_member;
+                a.id = a.id.or(old.announced.id);
                 // Whatever a banned node claimed outranks nothing.
                 let is_void = old.announced.dropped && !old.is_drop_confirmed && !a.dropped
                     || self.authorization.level_for(&model, old.from) == Level::ShutOut;
@@ -193,7 +206,7 @@ impl Models {
                     && rank(&old.announced) == rank(&a)
                     && (a.log_len, a.quiet) < (old.announced.log_len, old.announced.quiet);
                 let is_older = (is_stale || !prevails.unwrap_or(rank(&old.announced) <= rank(&a))) && !is_void;
-                if is_confirmed && (!is_older || from == self.transport.local()) {
+                if is_confirmed && (!is_older || is_member) {
                     old.voters.clone_from(&a.voters);
                 }
                 if old.is_drop_confirmed && !a.dropped || is_older && !is_drop_confirmed {
@@ -218,7 +231,16 @@ impl Models {
                 let voters = a.voters.clone();
                 known.insert(
                     model.clone(),
-                    DirectoryEntry { announced: a, heard, from, voters, is_drop_confirmed, was_open: is_open },
+                    DirectoryEntry {
+                        announced: a,
+                        heard,
+                        from,
+                        voters,
+                        is_drop_confirmed,
+                        was_open: is_open,
+                        is_member,
+                        namesakes: BTreeMap::new(),
+                    },
                 );
             }
         }
@@ -362,14 +384,14 @@ impl Models {
     /// Live servers whose record says that they serve `model`.
     #[must_use]
     pub fn servers_of(&self, model: &ModelName) -> Vec<NodeId> {
-        self.membership.of_holders(|r| r.models.iter().any(|m| m.model == *model).then_some(r.node))
+        let id = self.id_of(model);
+        self.membership.of_holders(|r| r.hosted(model, id).map(|_| r.node))
     }
 
     /// [`Self::servers_of`], each with the version in its record.
     pub(crate) fn versions_of(&self, model: &ModelName) -> BTreeMap<NodeId, PolicyVersion> {
-        let served =
-            self.membership.of_holders(|r| Some((r.node, r.models.iter().find(|m| m.model == *model)?.version)));
-        served.into_iter().collect()
+        let id = self.id_of(model);
+        self.membership.of_holders(|r| Some((r.node, r.hosted(model, id)?.version))).into_iter().collect()
     }
 
     /// The leader of `model`, and the other servers that may read its weights, whether or not they have them yet. `None`
@@ -453,7 +475,7 @@ impl Models {
             servers.retain(|server| self.authorization.level_for(model, *server) >= Level::Invited);
             order.splice(..0, servers.into_iter().take(SURVIVORS_ASKED));
         }
-        let body = encode(&LeaderCall { model: model.clone(), ask });
+        let body = encode(&LeaderCall { model: model.clone(), id: self.id_of(model), ask });
         let mut tried = String::new();
         let mut asked = BTreeSet::new();
         let mut i = 0;
@@ -473,6 +495,9 @@ impl Models {
                     if let Some(h) = hint {
                         order.insert(i, h);
                     }
+                }
+                Ok(LeaderReply::OtherModel) => {
+                    tried.push_str(&format!("[{} has a different model of this name] ", peer.short()));
                 }
                 Ok(LeaderReply::Refused(why)) => return Err(LeaderError::Refused(why)),
                 Ok(reply) => {
@@ -512,6 +537,11 @@ impl Models {
     /// As [`Models::propose`].
     pub async fn propose_once(&self, model: &ModelName, entry: ControlEntry, since: u64) -> Result<(), LeaderError> {
         let is_decision = matches!(entry, ControlEntry::Decided(_));
+        if !is_decision && self.is_ambiguous(model) {
+            return Err(LeaderError::Refused(format!(
+                "several models are named {model}: run this on a server of the one that you mean, which `starling status` names"
+            )));
+        }
         let ask = Ask::Propose { entry: Box::new(Verbatim::new(entry)), since };
         if is_decision {
             self.forward_to_voters(model, ask.clone());
@@ -530,7 +560,8 @@ impl Models {
         if let Some((leader, _)) = self.get(model).and_then(|a| a.leader) {
             voters.remove(&leader);
         }
-        let (transport, body) = (self.transport.clone(), encode(&LeaderCall { model: model.clone(), ask }));
+        let transport = self.transport.clone();
+        let body = encode(&LeaderCall { model: model.clone(), id: self.id_of(model), ask });
         drop(spawn(async move {
             sleep(TELL_AFTER).await;
             let forward = |voter| transport.call(voter, Service::Leader, body.clone().into(), LEADER_LIMIT);

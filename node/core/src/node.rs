@@ -3,7 +3,7 @@
 use crate::access::authorization::{Authorization, Invitation, MODELS_MAX};
 use crate::access::invited::Invited;
 use crate::blobs::{BlobError, Blobs};
-use crate::consensus::{CreateError, GROUPS_PER_INVITER_MAX, GroupConfig, Groups, ProposeError};
+use crate::consensus::{CreateError, GROUPS_PER_INVITER_MAX, GroupConfig, Groups, MemberError, ProposeError};
 use crate::disk_health::WatchedStore;
 use crate::hosting::Hosting;
 use crate::leader::{Clock, Judges, Leader, LeaderContext};
@@ -17,7 +17,7 @@ use crate::{FailedTransfers, TransferError, watch};
 use parking_lot::Mutex;
 use starling_compute::Compute;
 use starling_protocol::codec::encode;
-use starling_protocol::control::ControlEntry;
+use starling_protocol::control::{ControlEntry, ModelState};
 use starling_protocol::manifest::Manifest;
 use starling_protocol::node_status::DrainReport;
 use starling_protocol::permission::Unauthorized;
@@ -32,13 +32,16 @@ use starling_transport::SharedTransport;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until};
+use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
 
 /// The pause before a node that has just started asks the peers again that refused its files.
 const PLACE_AGAIN: Duration = Duration::from_millis(250);
 /// For so long a holder that does not answer may be dead and still count as alive.
 const DEATH_KNOWN_WITHIN: Duration = Duration::from_secs(15);
+
+/// Of two simultaneous creations of one name, the one that is refused waits so long for the other.
+const OTHER_CREATION_WITHIN: Duration = Duration::from_secs(5);
 
 /// Slow beat of announcements; changes are announced at once.
 const ANNOUNCE_BEAT: Duration = Duration::from_secs(2);
@@ -438,18 +441,35 @@ impl NodeCore {
         let ModelSeed { ref model, weights, files, fork, .. } = seed;
         let live = self.services.membership.live();
         let roster = self.services.authorization.found(model, creator, (self.services.clock)(), &live);
-        let founded = roster.clone();
-        let entry = ControlEntry::ModelCreated { model: model.clone(), weights, files, roster, fork };
+        let (founded, is_copy) = (roster.clone(), fork.is_some());
+        let entry = ControlEntry::ModelCreated { model: model.clone(), weights: weights.clone(), files, roster, fork };
         for tries_left in (0..VOTERS_MAX).rev() {
             match Box::pin(self.services.groups.create(model, &self.voters(&founded), entry.clone())).await {
                 Ok(()) => break,
                 // It was dead already, and still counted as alive.
                 Err(CreateError::Voter { node, .. }) if tries_left > 0 && !self.services.membership.is_live(node) => {}
+                Err(
+                    error @ (CreateError::Reserved(_)
+                    | CreateError::Voter {
+                        reason: MemberError::Refused { .. } | MemberError::OtherModel, ..
+                    }),
+                ) => match self.created_by_another(model).await {
+                    Some(other) if !is_copy && other.source() == Some(&weights) => break,
+                    Some(_) => return Err(CreateModelError::Exists(model.clone())),
+                    None => return Err(error.into()),
+                },
                 Err(error) => return Err(error.into()),
             }
         }
         self.adopt_group(model);
         Ok(())
+    }
+
+    /// The state of the model that another server was creating at the same time, once this node has it.
+    async fn created_by_another(&self, model: &ModelName) -> Option<Arc<ModelState>> {
+        let mut state = self.services.groups.state(model)?;
+        timeout(OTHER_CREATION_WITHIN, state.wait_for(|state| state.model.is_some())).await.ok()?.ok()?;
+        Some(state.get())
     }
 
     /// The voters of a new group, who all have a say: servers first, this one among them, then witnesses up to an odd
@@ -638,11 +658,12 @@ impl NodeCore {
         let (view, state) = (self.services.groups.leadership(model)?.get(), self.services.groups.state(model)?.get());
         let voters = self.services.groups.voters(model);
         let is_going_quiet = self.services.groups.is_quiet(model) && !view.is_quiet;
-        if voters.is_empty() || is_going_quiet || self.services.groups.is_being_created(model) {
+        if voters.is_empty() || is_going_quiet || state.model.is_none() {
             return None;
         }
         Some(ModelAnnouncement {
             model: model.clone(),
+            id: state.roster.model_id(),
             branch: self.services.groups.lineage(model)?.branch,
             voters,
             leader: if view.is_quiet {

@@ -10,7 +10,7 @@ use crate::models::Models;
 use crate::rollouts::Rollouts;
 use crate::watch;
 use starling_protocol::record::Pause;
-use starling_protocol::{Hash, ModelName, NodeId, placement};
+use starling_protocol::{Hash, ModelId, ModelName, NodeId, placement};
 use starling_storage::SharedStore;
 use starling_transport::SharedTransport;
 use std::sync::Arc;
@@ -40,6 +40,11 @@ impl Services {
     /// This node.
     pub(crate) fn node(&self) -> NodeId {
         self.transport.local()
+    }
+
+    /// The id of the model that this node means by the name `model`.
+    pub(crate) fn model_id(&self, model: &ModelName) -> Option<ModelId> {
+        self.groups.model_id(model).or_else(|| self.models.id_of(model))
     }
 
     /// The other live nodes that can hold `manifests`, best first. If there is none, a single replica has to do.

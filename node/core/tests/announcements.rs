@@ -44,6 +44,7 @@ fn nodes() -> impl Iterator<Item = NodeId> {
 fn announcement(name: &str) -> ModelAnnouncement {
     ModelAnnouncement {
         model: ModelName::new(name).unwrap(),
+        id: None,
         branch: Branch { generation: 255, steps: u64::MAX, survivors: 255, opened_by: id(STRANGER) },
         voters: vec![id(STRANGER)],
         leader: Some((id(STRANGER), Term(u64::MAX))),

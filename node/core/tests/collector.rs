@@ -186,7 +186,7 @@ fn stale_rollouts_and_those_of_past_evaluations_expire_while_their_job_runs() {
             version: PolicyVersion(0),
             scores: BTreeMap::new(),
         };
-        r.state.jobs[0].evaluations.push(evaluation);
+        r.state.jobs[0].evaluations.to_mut().push(evaluation);
         r.collect(&mut Collector::default(), &r.known(Timestamp(2) + 2 * HOUR));
         assert_eq!(r.held(&ids), [true; 3]);
         r.collect(&mut Collector::default(), &r.known(Timestamp(2) + 3 * HOUR));

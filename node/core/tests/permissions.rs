@@ -51,7 +51,7 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         PreVote(Fields),
         Transfer(Fields),
     }
-    let ask = |ask| (Service::Leader, encode(&LeaderCall { model: model(), ask }));
+    let ask = |ask| (Service::Leader, encode(&LeaderCall { model: model(), id: None, ask }));
     let propose = |entry| ask(Ask::Propose { entry: Box::new(Verbatim::new(entry)), since: 0 });
     let (rollouts, blobs) =
         (|call| (Service::Rollouts, encode::<RolloutCall>(&call)), |call| (Service::Blobs, encode::<BlobCall>(&call)));

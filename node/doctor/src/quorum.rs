@@ -1,4 +1,5 @@
-//! The voters of each model: whether a majority of them is alive, and whether it would survive a failure.
+//! The voters of each model: whether a majority of them is alive and would survive a failure, and whether other voters
+//! have a model of the same name.
 
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
@@ -19,6 +20,10 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
     if outcomes.is_empty() {
         outcomes.push(Outcome::Fine("no model has lost its quorum".into()));
     }
+    outcomes.extend(node.core.models().conflicts().iter().map(|conflict| {
+        let (effect, remedy) = ("nodes mean different models by that name", Reason::NameConflict.remedy());
+        Outcome::Fault(Finding::new(Fault::NameConflict, conflict.to_string(), effect, remedy.unwrap_or_default()))
+    }));
     outcomes.extend(witness_advice(&node.core).map(Outcome::Advice));
     outcomes
 }

@@ -3,7 +3,7 @@
 use super::target::Target;
 use starling_api::types::doctor::{Fault, Finding, Outcome};
 use starling_protocol::words::count;
-use starling_storage::{RocksStore, Store, StoreError, fsck, quarantine};
+use starling_storage::{RocksStore, Store, StoreError, files, fsck, quarantine};
 
 /// Blocks. A store without a node is opened for reading, which changes nothing.
 pub(super) fn look(target: &Target) -> Vec<Outcome> {
@@ -24,6 +24,16 @@ fn look_into(store: &dyn Store) -> Result<Vec<Outcome>, StoreError> {
             "Stop the node and run `starling store fsck`, which checks all; `starling store gc` then empties the quarantine.",
         )),
     }];
+    if let files @ 1.. = files::corrupt_count(store)? {
+        outcomes.retain(|outcome| !matches!(outcome, Outcome::Fine(_)));
+        outcomes.push(Outcome::Fault(Finding::new(
+            Fault::StoreCorrupt,
+            format!("{} found corrupt", count(files as u64, "file")),
+            "other nodes mend what they have, but the disk or memory may be failing",
+            "If `starling status` says that a model's weights are corrupt, `starling group reopen MODEL` goes on from an \
+             intact version.",
+        )));
+    }
     if fsck::is_unfinished(store)? {
         outcomes.push(Outcome::Fault(Finding::new(
             Fault::StoreUnchecked,

@@ -145,7 +145,8 @@ impl<'a> Run<'a> {
     #[must_use]
     pub fn resume_point(&self, step: u64) -> Option<ResumePoint> {
         let job = self.job_of(step).filter(|_| step > 0)?;
-        let mut source = JobState { steps: step - job.spec.steps_before(), evaluations: Vec::new(), ..job.clone() };
+        let mut source =
+            JobState { steps: step - job.spec.steps_before(), evaluations: Default::default(), ..job.clone() };
         source.spec.start = None;
         let state = self.optimizer_state_at(step);
         Some(ResumePoint {

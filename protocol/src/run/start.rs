@@ -293,7 +293,7 @@ impl ModelState {
         let had_starts = self.jobs.iter().any(|job| job.started.is_some());
         for job in &mut self.jobs {
             if job.started.take_if(|start| start.version > number).is_some() {
-                job.evaluations.retain(|_| job.spec.steps == 0);
+                job.evaluations.to_mut().retain(|_| job.spec.steps == 0);
                 job.sets = vec![SetProgress::default(); job.spec.tasks.len()];
                 (job.rate_factor, job.lowest_rewards, job.difficulties) = Default::default();
                 job.end.take_if(|end| *end == JobEnd::Finished && (job.spec.steps > 0 || job.spec.only_serves()));

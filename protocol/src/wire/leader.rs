@@ -6,7 +6,7 @@ use crate::codec::Verbatim;
 use crate::collection::CollectionStatus;
 use crate::control::ControlEntry;
 use crate::deployment::{BundleId, Offer};
-use crate::ids::{EpisodeId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId, Term};
+use crate::ids::{EpisodeId, JobId, ModelId, ModelName, NodeId, PolicyVersion, RolloutId, StoreId, Term};
 use crate::lineage::{Branch, Lineage};
 use crate::meeting::BranchSummary;
 use crate::status::ModelStatus;
@@ -33,6 +33,8 @@ pub struct RolloutAnnouncement {
 pub struct LeaderCall {
     /// The model that the call is about.
     pub model: ModelName,
+    /// Its id, if the caller knows it. A member of another model of that name replies [`LeaderReply::OtherModel`].
+    pub id: Option<ModelId>,
     /// The question or request.
     pub ask: Ask,
 }
@@ -78,6 +80,13 @@ pub enum Ask {
     Resign,
     /// Store the summaries of this run's steps as a blob, since your branch is going to end.
     StepsOfRun(JobId),
+    /// Send me a page of this run's evaluations. Any member answers.
+    Evaluations {
+        /// The run.
+        job: JobId,
+        /// The number of evaluations before the page.
+        skipped: usize,
+    },
 }
 
 impl Ask {
@@ -285,4 +294,8 @@ pub enum LeaderReply {
     Summary(Option<Box<BranchSummary>>),
     /// Answer to [`Ask::StepsOfRun`].
     StepsOfRun(crate::manifest::Manifest),
+    /// Answer to [`Ask::Evaluations`]; empty if the member has no further one.
+    Evaluations(Vec<crate::control::EvaluationCompleted>),
+    /// The node has a different model of that name.
+    OtherModel,
 }

@@ -2,7 +2,7 @@
 
 use super::episodes::{EpisodesCall, EpisodesReply};
 use super::history::{HistoryCall, HistoryReply};
-use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
+use crate::ids::{JobId, ModelId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
 use crate::resume::ModelSeed;
@@ -19,6 +19,9 @@ use serde::{Deserialize, Serialize};
 pub struct ModelAnnouncement {
     /// The model's name.
     pub model: ModelName,
+    /// Tells it from another model of that name.
+    #[serde(default)]
+    pub id: Option<ModelId>,
     /// The branch of the group that the sender is in.
     #[serde(rename = "line")]
     pub branch: Branch,

@@ -244,7 +244,11 @@ fn evaluations_that_were_stored_without_their_unscored_episodes_keep_their_best(
     evaluate(&mut ledger, |it| Ok(if it.task.index == 0 { rollout(it, 1.0) } else { unscored(it, EpisodeEnd::Done) }));
     let mut job = ledger.job().clone();
     assert_eq!(best_step(&job), 0);
-    job.evaluations.iter_mut().flat_map(|it| it.scores.values_mut()).for_each(|score| score.mean_with_unscored = None);
+    job.evaluations
+        .to_mut()
+        .iter_mut()
+        .flat_map(|it| it.scores.values_mut())
+        .for_each(|score| score.mean_with_unscored = None);
     assert_eq!(best_step(&job), 1);
 }
 

@@ -71,7 +71,8 @@ impl Model {
     }
 
     pub(super) fn status(&self, job: JobId) -> JobStatus {
-        JobStatus::from(&self.state.run(job).unwrap())
+        let run = self.state.run(job).unwrap();
+        JobStatus { evaluations: run.evaluations(0, usize::MAX), ..JobStatus::from(&run) }
     }
 
     #[track_caller]

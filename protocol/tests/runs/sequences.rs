@@ -229,7 +229,7 @@ impl Side {
         for earlier in
             self.model.state.jobs.iter_mut().filter(|it| dice.bug == Some(Bug::ForgetBest) && run.has(it.job))
         {
-            earlier.evaluations.clear();
+            earlier.evaluations.to_mut().clear();
         }
         Some(())
     }

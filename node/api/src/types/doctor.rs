@@ -44,6 +44,7 @@ faults! {
     Unreachable = "unreachable",
     QuorumLost = "quorum-lost",
     VoterMissing = "voter-missing",
+    NameConflict = "name-conflict",
     Stalled = "stalled",
     NotifyFails = "notify-fails",
     Ticket = "ticket",

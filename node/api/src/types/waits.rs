@@ -34,6 +34,10 @@ pub enum Reason {
     NoLeader,
     /// A voter of a model is down, and the loss of one more would stop training.
     VoterMissing,
+    /// Parts of the mesh that could not see each other have created different models with one name.
+    NameConflict,
+    /// This node's copy of a model's newest weights is corrupt, and no other member is online.
+    WeightsCorrupt,
     /// The only servers that could do the work are paused.
     ServerPaused,
     /// The leader prepares the job, or cannot train it.
@@ -89,6 +93,15 @@ impl Reason {
             }
             Self::VoterMissing => {
                 "Start the missing node again, or add another server or a witness with `starling join TICKET --role witness`."
+            }
+            Self::WeightsCorrupt => {
+                "Start another server that has them. If there is none, `starling group reopen MODEL` gives up the newest \
+                 steps, and goes on from an intact version."
+            }
+            Self::NameConflict => {
+                "The models train apart, and each one's servers take its commands. To free the name, run `starling model \
+                 copy MODEL NEW` on a server of one of them, export the jobs that you need, and run `starling model drop \
+                 MODEL` there."
             }
             Self::ServerPaused => {
                 "Run `starling node resume` on a paused server; `starling node list` shows which servers are paused."

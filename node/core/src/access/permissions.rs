@@ -135,7 +135,7 @@ impl Request {
             Self::Blobs(BlobCall::Get(_) | BlobCall::Offer { .. }) => (Action::ReadChunks, None),
             Self::Blobs(BlobCall::Hold { .. }) => (Action::PlaceChunks, None),
             Self::Blobs(BlobCall::Have(_)) => (Action::ListChunks, None),
-            Self::Leader(LeaderCall { model, ask }) => (action_of(ask), Some(model)),
+            Self::Leader(LeaderCall { model, ask, .. }) => (action_of(ask), Some(model)),
             Self::Scoring(ScoringCall::Score { model, .. }) => (Action::Score, Some(model)),
             Self::Scoring(ScoringCall::ExpandImage { model, .. }) => (Action::Generate, Some(model)),
             Self::Models(ModelsCall::List | ModelsCall::Roster(_)) => (Action::ListModels, None),
@@ -160,7 +160,7 @@ impl Request {
 
 fn action_of(ask: &Ask) -> Action {
     match ask {
-        Ask::Status | Ask::NextVersion { .. } | Ask::LeaseClock => Action::ReadStatus,
+        Ask::Status | Ask::NextVersion { .. } | Ask::LeaseClock | Ask::Evaluations { .. } => Action::ReadStatus,
         Ask::Job(
             JobAsk::Claim { .. }
             | JobAsk::ClaimForTask

@@ -45,6 +45,9 @@ pub enum JoinError {
     /// The group exists, and the inviter is not in it. The inviter's fault, or its announcement is on the way.
     #[error("{from} is not known here as a member of the group of {model}")]
     NotAMember { from: NodeId, model: ModelName },
+    /// This node's group has no log yet, and another node's model of that name is about to fill it.
+    #[error("another node is creating a model {0} at the same time")]
+    Reserved(ModelName),
     /// This node is in a greater branch.
     #[error("{model} is in {ours} here; {from} speaks for {theirs}")]
     LesserBranch { from: NodeId, model: ModelName, theirs: Branch, ours: Branch },
@@ -211,6 +214,9 @@ pub enum CreateError {
     /// This node must be one of the voters.
     #[error("the creating node is not among the voters")]
     NotAVoter,
+    /// Another server's creation has got this node's group.
+    #[error("another node is creating a model {0} at the same time")]
+    Reserved(ModelName),
     /// The own part of the group does not open.
     #[error(transparent)]
     Group(#[from] GroupError),

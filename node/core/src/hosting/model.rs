@@ -89,6 +89,8 @@ pub(super) struct Model {
     work: Option<Work>,
     /// No work begins before this time.
     pub(super) retry_at: Option<Instant>,
+    /// The last cause of a retry that the log has got.
+    logged_cause: String,
     merged: Option<Merged>,
     engine_failures: Option<Failures>,
     /// Those since the last step.
@@ -97,8 +99,18 @@ pub(super) struct Model {
 
 impl Model {
     pub(super) fn new(name: ModelName) -> Self {
-        let (candidate, work, retry_at, merged, engine_failures, trainer_failures) = Default::default();
-        Self { name, candidate, phase: Phase::Unloaded, work, retry_at, merged, engine_failures, trainer_failures }
+        let (candidate, work, retry_at, logged_cause, merged, engine_failures, trainer_failures) = Default::default();
+        Self {
+            name,
+            candidate,
+            phase: Phase::Unloaded,
+            work,
+            retry_at,
+            logged_cause,
+            merged,
+            engine_failures,
+            trainer_failures,
+        }
     }
 
     pub(super) fn is_loading_base(&self) -> bool {
@@ -266,7 +278,9 @@ impl Model {
     }
 
     fn retry_soon(&mut self, error: &dyn std::fmt::Display) {
-        tracing::warn!(model = %self.name, %error, "cannot serve yet, trying again");
+        if std::mem::replace(&mut self.logged_cause, error.to_string()) != self.logged_cause {
+            tracing::warn!(model = %self.name, %error, "cannot serve yet, trying again");
+        }
         self.retry_at = self.retry_at.max(Some(Instant::now() + FETCH_AGAIN));
     }
 

@@ -15,7 +15,8 @@ impl Maintenance {
     /// Whoever serves the newest version has its weights: with two such servers no other node needs a copy.
     fn is_served(&self, model: &ModelName, state: &ModelState, manifest: &Manifest, leaving: bool) -> bool {
         let invited = &self.services.invited;
-        let serves = |r: &NodeRecord| r.models.iter().any(|m| m.model == *model && m.version == state.version);
+        let serves =
+            |r: &NodeRecord| r.hosted(model, state.roster.model_id()).is_some_and(|m| m.version == state.version);
         let stays = |node: &NodeId| invited.has_for(model, *node) && (!leaving || *node != self.services.node());
         state.served_manifests().any(|served| served == manifest)
             && invited.of_holders(|r| serves(r).then_some(r.node)).into_iter().filter(stays).count() >= BLOB_REPLICATION

@@ -37,7 +37,7 @@ impl Models {
         if !self.membership.is_live(leader) {
             return None;
         }
-        let call = encode(&LeaderCall { model: model.clone(), ask: Ask::LeaseClock });
+        let call = encode(&LeaderCall { model: model.clone(), id: self.id_of(model), ask: Ask::LeaseClock });
         let reply = self.transport.call(leader, Service::Leader, call.into(), ASK_LIMIT).await.ok()?;
         match decode("leader reply", &reply, CALL_LEN_BYTES_MAX) {
             Ok(LeaderReply::LeaseClock(now)) => Some(now),

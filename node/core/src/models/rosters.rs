@@ -11,7 +11,7 @@ use crate::runtime::spawn;
 use futures::future::join_all;
 use starling_protocol::roster::{Level, Roster};
 use starling_protocol::wire::{ModelAnnouncement, ModelsCall, ModelsReply};
-use starling_protocol::{ModelName, NodeId};
+use starling_protocol::{ModelId, ModelName, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -126,9 +126,12 @@ impl Models {
         let is_first = self.authorization.roster(model).is_none();
         let owners = self.authorization.owners(model);
         let owner = owners.iter().copied().find(|owner| is_first && self.transport.is_connected(*owner));
+        // A node may know another model of that name.
+        let roster_in =
+            |reply: ModelsReply| reply.roster.filter(|roster| !ModelId::differ(roster.model_id(), self.id_of(model)));
         let mut reported = None;
         for peer in owner.into_iter().chain(holder.or(other.copied())) {
-            reported = self.ask(peer, &question).await.and_then(|reply| Some((peer, reply.roster?)));
+            reported = self.ask(peer, &question).await.and_then(roster_in).map(|roster| (peer, roster));
             if reported.is_some() {
                 break;
             }
@@ -139,7 +142,7 @@ impl Models {
             confirmed = Some(roster);
         } else if !self.is_retired(model) && !self.authorization.hear(model, &roster) {
             let agree = |a: &Roster, b: &Roster| a.extends(b) || b.extends(a);
-            let rosters = self.confirmed(model, &question, |reply| reply.roster, agree).await;
+            let rosters = self.confirmed(model, &question, roster_in, agree).await;
             confirmed = rosters.into_iter().map(|(_, roster)| roster).max_by_key(|r| (r.decisions, r.revision));
         }
         if let Some(roster) = confirmed.filter(|_| !self.is_retired(model)) {
@@ -153,7 +156,8 @@ impl Models {
     }
 
     async fn confirm_group(&self, model: &ModelName) {
-        let of_model = |reply: ModelsReply| reply.models.into_iter().find(|a| a.model == *model);
+        let is_it = |a: &ModelAnnouncement| a.model == *model && !ModelId::differ(a.id, self.id_of(model));
+        let of_model = |reply: ModelsReply| reply.models.into_iter().find(is_it);
         let agree = |a: &ModelAnnouncement, b: &ModelAnnouncement| {
             a.dropped == b.dropped && (a.dropped || a.voters == b.voters)
         };

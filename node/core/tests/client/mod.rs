@@ -2,9 +2,11 @@
 
 mod agents;
 pub(crate) mod compute;
+mod evaluations;
 mod failover;
 mod leases;
 mod moves;
+mod namesakes;
 mod on_demand;
 mod progress;
 mod scoring;

@@ -34,7 +34,7 @@ pub(crate) struct Node {
     pub(crate) scope: NodeScope,
     pub(crate) core: Arc<NodeCore>,
     pub(crate) control: Arc<Control>,
-    store: Arc<MemoryStore>,
+    pub(crate) store: Arc<MemoryStore>,
 }
 
 pub(crate) struct World {
@@ -71,7 +71,7 @@ impl World {
         world
     }
 
-    fn connect(&self) {
+    pub(crate) fn connect(&self) {
         for a in self.nodes.keys() {
             for b in self.nodes.keys().filter(|b| *b > a) {
                 self.network.connect(id(*a), id(*b));

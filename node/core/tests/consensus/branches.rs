@@ -189,7 +189,7 @@ async fn of_two_branches_that_meet_one_stays_and_what_only_the_other_consumed_is
         assert!(late.is_err(), "seed {seed}: {late:?}");
         // The loser does not return to the branch that it left.
         let lost = lineages.iter().min_by_key(|l| l.branch).unwrap();
-        let refused = world.groups(loser).on_join(winner, &model(), lost).await;
+        let refused = world.groups(loser).on_join(winner, (&model(), None), lost).await;
         assert!(matches!(refused, Err(JoinError::LesserBranch { .. })), "{refused:?}");
     }
 }

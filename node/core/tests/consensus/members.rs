@@ -37,6 +37,27 @@ async fn a_creation_that_failed_leaves_no_model_and_can_be_repeated_after_a_rest
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_name_whose_creator_was_lost_is_free_again_after_a_while() {
+    let mut world = World::new(1);
+    for n in 1..=3 {
+        world.start(id(n), Role::Server).await;
+    }
+    world.settle().await;
+    for voter in [id(2), id(3)] {
+        let reserved = (&model(), Some(starling_protocol::ModelId([0; 8])));
+        world.groups(voter).on_join(id(1), reserved, &Lineage::default()).await.unwrap();
+    }
+    world.crash(id(1), true);
+    assert!(world.groups(id(2)).has_replica(&model()));
+    sleep(Duration::from_secs(16)).await;
+    assert!(!world.groups(id(2)).has_replica(&model()));
+    let (weights, roster) = (Manifest::of(b"0"), world.roster.clone());
+    let first = ControlEntry::ModelCreated { fork: None, model: model(), weights, files: BTreeMap::new(), roster };
+    world.groups(id(2)).create(&model(), &[id(2), id(3)], first).await.unwrap();
+    world.until("both have the model", Duration::from_secs(5), |w| w.state(id(3)).model.is_some()).await;
+}
+
+#[tokio::test(start_paused = true)]
 async fn servers_that_join_become_voters_one_by_one() {
     let mut world = World::with_group(8, 1).await;
     for n in 2..=6 {
@@ -175,7 +196,7 @@ async fn only_members_speak_and_only_they_invite() {
     world.start(stranger, Role::Witness).await;
     world.settle().await;
     let groups = world.groups(leader);
-    let outcome = groups.on_join(stranger, &model(), &Lineage::default()).await;
+    let outcome = groups.on_join(stranger, (&model(), None), &Lineage::default()).await;
     assert!(matches!(outcome, Err(JoinError::UnknownInviter { .. })), "{outcome:?}");
     world.start(id(8), Role::Server).await;
     world
@@ -184,13 +205,14 @@ async fn only_members_speak_and_only_they_invite() {
         })
         .await;
     assert_eq!(world.view(leader).term, term, "nobody stood for election meanwhile");
-    assert!(groups.on_join(id(8), &model(), &Lineage::default()).await.is_ok(), "a learner is a member");
+    assert!(groups.on_join(id(8), (&model(), None), &Lineage::default()).await.is_ok(), "a learner is a member");
 
     // A node known by announcement and not by log: only an announced voter may call a node into the group.
     let other = ModelName::new("other").unwrap();
     let a = ModelAnnouncement {
         dropped: false,
         model: other.clone(),
+        id: None,
         branch: Branch::default(),
         voters: vec![id(2)],
         leader: None,
@@ -208,9 +230,9 @@ async fn only_members_speak_and_only_they_invite() {
         blocker: None,
     };
     groups.on_announcement(&a);
-    let refused = groups.on_join(id(3), &other, &Lineage::default()).await;
+    let refused = groups.on_join(id(3), (&other, None), &Lineage::default()).await;
     assert!(matches!(refused, Err(JoinError::NotAMember { from, .. }) if from == id(3)), "{refused:?}");
-    assert!(groups.on_join(id(2), &other, &Lineage::default()).await.is_ok());
+    assert!(groups.on_join(id(2), (&other, None), &Lineage::default()).await.is_ok());
 }
 
 #[tokio::test(start_paused = true)]
@@ -223,17 +245,17 @@ async fn one_inviter_cannot_fill_a_node_with_groups() {
     let groups = world.groups(id(1));
     let name = |who: u8, n: u32| ModelName::new(format!("m{who}-{n}")).unwrap();
     for n in 0..1024 {
-        groups.on_join(id(2), &name(2, n), &Lineage::default()).await.unwrap();
+        groups.on_join(id(2), (&name(2, n), None), &Lineage::default()).await.unwrap();
     }
-    let refused = groups.on_join(id(2), &name(2, 1024), &Lineage::default()).await;
+    let refused = groups.on_join(id(2), (&name(2, 1024), None), &Lineage::default()).await;
     assert!(matches!(refused, Err(JoinError::TooMany { max: 1024, .. })), "{refused:?}");
-    groups.on_join(id(2), &name(2, 0), &Lineage::default()).await.unwrap();
-    groups.on_join(id(3), &name(3, 0), &Lineage::default()).await.unwrap();
+    groups.on_join(id(2), (&name(2, 0), None), &Lineage::default()).await.unwrap();
+    groups.on_join(id(3), (&name(3, 0), None), &Lineage::default()).await.unwrap();
     // The bound holds over a restart.
     world.crash(id(1), false);
     world.start(id(1), Role::Server).await;
     world.settle().await;
-    let refused = world.groups(id(1)).on_join(id(2), &name(2, 1024), &Lineage::default()).await;
+    let refused = world.groups(id(1)).on_join(id(2), (&name(2, 1024), None), &Lineage::default()).await;
     assert!(matches!(refused, Err(JoinError::TooMany { .. })), "{refused:?}");
 }
 
@@ -343,6 +365,7 @@ async fn a_returning_member_catches_up_with_a_leader_that_its_log_does_not_name(
     // These nodes have no gossip, by which a real one hears of the new voters.
     world.groups(id(3)).on_announcement(&ModelAnnouncement {
         model: model(),
+        id: None,
         branch: Default::default(),
         voters: world.groups(id(4)).voters(&model()),
         leader: None,

@@ -55,7 +55,7 @@ pub(super) async fn ask(world: &World, (from, to): (NodeId, NodeId), model: &Mod
         withholds_chunks: Default::default(),
         key: TestKey(to),
     };
-    let call = encode(&LeaderCall { model: model.clone(), ask });
+    let call = encode(&LeaderCall { model: model.clone(), id: None, ask });
     decode("reply", &dispatch.on_call(from, Service::Leader, call.into()).await.unwrap(), 1 << 20).unwrap()
 }
 

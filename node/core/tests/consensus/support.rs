@@ -55,10 +55,10 @@ impl Inbound for Dispatch {
         match request {
             Request::Membership(frame) => self.membership.on_packet(from, &frame).await,
             Request::Raft(frame) => self.groups.on_raft_call(from, *frame).await,
-            Request::Leader(LeaderCall { model, ask }) => {
+            Request::Leader(LeaderCall { model, id, ask }) => {
                 let reply = match ask {
                     Ask::Survey => LeaderReply::MemberState(self.groups.on_survey(from, &model).await),
-                    Ask::Join { lineage } => match self.groups.on_join(from, &model, &lineage).await {
+                    Ask::Join { lineage } => match self.groups.on_join(from, (&model, id), &lineage).await {
                         Ok(()) => LeaderReply::Joined { store: self.groups.store_id() },
                         Err(e) if e.is_retryable() => return Err(InboundError::Unavailable(e.to_string())),
                         Err(e) => LeaderReply::Refused(e.to_string()),

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// A model's announcement shows new steps and the end of its running job. Other changes appear after this time.
 const REUSED_FOR: Duration = Duration::from_secs(2);
 
-/// The latest reply of each leader whose group this node is not in. A leader sends all evaluations every time.
+/// The latest reply of each leader whose group this node is not in.
 #[derive(Debug, Default)]
 pub(crate) struct ProgressCache(Mutex<BTreeMap<ModelName, LeaderReply>>);
 
@@ -30,7 +30,7 @@ impl ProgressCache {
             return JobList::default();
         }
         if let Some(state) = core.groups().state(model) {
-            return without_evaluations(model, starling_core::recent_jobs(&state.get()));
+            return job_list(model, starling_core::recent_jobs(&state.get()));
         }
         let unavailable = |(version, _, job), error| {
             let entry = UnavailableJobs { model: model.clone(), job, version, member: false, error };
@@ -45,7 +45,7 @@ impl ProgressCache {
         }
         match core.status_at_group(model).await {
             Ok(status) => {
-                let jobs = without_evaluations(model, status.jobs);
+                let jobs = job_list(model, status.jobs);
                 let reply = LeaderReply { received: Instant::now(), announced, jobs: jobs.clone() };
                 self.0.lock().insert(model.clone(), reply);
                 jobs
@@ -55,7 +55,7 @@ impl ProgressCache {
     }
 }
 
-fn without_evaluations(model: &ModelName, jobs: impl IntoIterator<Item = JobStatus>) -> JobList {
-    let entry = |job| JobEntry::Known(Job::new(model, &JobStatus { evaluations: Vec::new(), ..job }));
+fn job_list(model: &ModelName, jobs: impl IntoIterator<Item = JobStatus>) -> JobList {
+    let entry = |job| JobEntry::Known(Job::new(model, &job));
     JobList { jobs: jobs.into_iter().map(entry).collect() }
 }

@@ -87,7 +87,8 @@ pub(crate) async fn list(node: &Node) -> JobList {
 /// The job that `text` means, with its script. The jobs of dropped models come last, since a new job may have the name of one.
 async fn named(core: &NodeCore, text: &str, model: Option<&ModelName>) -> Result<JobEntry, AdminError> {
     let detailed = async |model: &ModelName, job: JobId| {
-        let run = core.run(model, job, Recency::Any).await.ok()??;
+        let mut run = core.run(model, job, Recency::Any).await.ok()??;
+        core.add_evaluations(model, &mut run.status).await.ok()?;
         Some(Job { dropped: core.models().is_dropped(model), ..Job::new(model, &run.status) })
     };
     if let Some((model, id)) = model.zip(text.parse().ok())
@@ -106,7 +107,8 @@ async fn named(core: &NodeCore, text: &str, model: Option<&ModelName>) -> Result
             Ok(job) => {
                 let of = all.iter().find(|of| of.jobs.iter().flatten().any(|it| it.job == job.job));
                 let listed = of.ok_or_else(|| AdminError::failed("the job has no model"))?.entry(job);
-                let script = detailed(&listed.model, job.job).await.and_then(|job| job.script);
+                let run = core.run(&listed.model, job.job, Recency::Any).await.ok().flatten();
+                let script = run.and_then(|run| Job::new(&listed.model, &run.status).script);
                 return Ok(JobEntry::Known(Job { script, ..listed }));
             }
             Err(fitting) => fitting,
@@ -204,7 +206,13 @@ async fn jobs_of(core: &NodeCore, mut models: Vec<ModelAnnouncement>) -> Vec<Mod
         let jobs = async {
             match core.groups().state(model).is_some() || core.invited().has_for(model, core.node()) {
                 true => core.jobs_of(model, Recency::Any).await.map_err(|error| error.to_string()),
-                false => core.status_at_group(model).await.map(|status| status.jobs).map_err(|error| error.to_string()),
+                false => {
+                    let mut jobs = core.status_at_group(model).await.map_err(|error| error.to_string())?.jobs;
+                    for job in &mut jobs {
+                        core.add_evaluations(model, job).await.map_err(|error| error.to_string())?;
+                    }
+                    Ok(jobs)
+                }
             }
         };
         let jobs =

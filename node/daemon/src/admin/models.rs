@@ -53,7 +53,7 @@ pub(crate) fn view(model: ModelName, mut status: ModelStatus, quotes: Quotes) ->
 
 /// This node's status of a model, and its leader's.
 pub(super) async fn details(node: &Node, model: ModelName, query: &ModelQuery) -> ModelDetails {
-    let local = ModelView::new(model.clone(), node.core.model_status(&model));
+    let local = ModelView::new(model.clone(), node.core.model_status_with_evaluations(&model));
     let dropped = node.core.models().is_dropped(&model);
     let mut details = ModelDetails { local, at_leader: None, at_leader_error: None, dropped };
     if query.at_leader {

@@ -16,7 +16,7 @@ use starling_protocol::words::{Quotes, count};
 pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     let core = &node.core;
     let view = |known: ModelAnnouncement| {
-        let status = core.model_status(&known.model);
+        let status = core.model_status_with_evaluations(&known.model);
         super::models::view(known.model, status, quotes)
     };
     let models: Vec<ModelView> = core.models().list().into_iter().map(view).collect();

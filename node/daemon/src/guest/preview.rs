@@ -76,8 +76,8 @@ async fn call<T: DeserializeOwned>(
 }
 
 impl ModelSizes {
-    async fn read(mesh: &Mesh, peer: NodeId, model: &ModelName, now: Timestamp) -> Option<Self> {
-        let request = encode(&LeaderCall { model: model.clone(), ask: Ask::Status });
+    async fn read(mesh: &Mesh, peer: NodeId, announced: &ModelAnnouncement, now: Timestamp) -> Option<Self> {
+        let request = encode(&LeaderCall { model: announced.model.clone(), id: announced.id, ask: Ask::Status });
         let LeaderReply::Status(status) = call(mesh, peer, Service::Leader, request, CALL_LIMIT).await? else {
             return None;
         };
@@ -128,7 +128,7 @@ impl TicketPreview {
             let mut sizes = None;
             for peer in [responder].into_iter().chain(announced.leader.map(|(leader, _)| leader)) {
                 if is_open && sizes.is_none() {
-                    sizes = ModelSizes::read(mesh, peer, &announced.model, now).await;
+                    sizes = ModelSizes::read(mesh, peer, &announced, now).await;
                 }
             }
             let is_wanted = served.is_empty() || announced.model.is_among(served);

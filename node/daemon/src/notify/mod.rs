@@ -33,6 +33,7 @@ pub(crate) enum EventKind {
     Alarm,
     SetAside,
     VoterMissing,
+    NameConflict,
     JobEnded,
 }
 
@@ -45,6 +46,7 @@ impl EventKind {
             Self::Alarm => "alarm",
             Self::SetAside => "set_aside",
             Self::VoterMissing => "voter_missing",
+            Self::NameConflict => "name_conflict",
             Self::JobEnded => "job_ended",
         }
     }

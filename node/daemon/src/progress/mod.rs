@@ -22,7 +22,7 @@ use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::words::Quotes;
 use starling_protocol::{ModelName, Timestamp};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -45,6 +45,7 @@ pub(crate) async fn watch(node: Node, data: DataDir, stall_after: Option<Duratio
     let restore = |(model, reported)| (model, ModelWatch { reported, ..ModelWatch::default() });
     let mut models: BTreeMap<_, _> = saved.clone().into_iter().map(restore).collect();
     let mut looked = started;
+    let mut conflicts = BTreeSet::new();
     loop {
         let (now, is_last) = ((node.core.clock())(), stop.is_cancelled());
         let has_slept = now.since(std::mem::replace(&mut looked, now)) > SUSPENDED_AFTER;
@@ -58,6 +59,9 @@ pub(crate) async fn watch(node: Node, data: DataDir, stall_after: Option<Duratio
         });
         *node.progress.lock() = progress.collect();
         events.iter().flatten().for_each(|event| node.notifier.send(event));
+        for conflict in node.core.models().conflicts().into_iter().filter(|it| conflicts.insert(it.name.clone())) {
+            node.notifier.send(&Event::new(EventKind::NameConflict, &conflict.name, None, &conflict.to_string()));
+        }
 
         let reported: BTreeMap<_, _> = models.iter().map(|(model, it)| (model.clone(), it.reported.clone())).collect();
         if node.notifier.has_targets() && reported != saved {

@@ -97,7 +97,10 @@ impl NodeBackend {
 
 /// A value for each model, made once and kept. A caller that waits for one model's value delays no other model.
 #[derive(Debug)]
-struct PerModel<T>(Mutex<BTreeMap<ModelName, Cell<T>>>);
+struct PerModel<T>(Mutex<BTreeMap<ModelKey, Cell<T>>>);
+
+/// After a drop, a name can come to mean another model, with another tokenizer.
+type ModelKey = (ModelName, Option<starling_protocol::ModelId>);
 
 type Cell<T> = Arc<OnceCell<Arc<T>>>;
 
@@ -110,7 +113,7 @@ impl<T> Default for PerModel<T> {
 impl<T> PerModel<T> {
     /// The model's value, made by `make` if there is none yet. Callers that come meanwhile wait for it; if `make`
     /// fails, the next caller tries again, and the model is not remembered.
-    async fn get_or_make<E>(&self, model: &ModelName, make: impl Future<Output = Result<T, E>>) -> Result<Arc<T>, E> {
+    async fn get_or_make<E>(&self, model: &ModelKey, make: impl Future<Output = Result<T, E>>) -> Result<Arc<T>, E> {
         let cells = || self.0.lock();
         let cell = cells().entry(model.clone()).or_default().clone();
         let made = cell.get_or_try_init(|| async { make.await.map(Arc::new) }).await.cloned();
@@ -265,7 +268,8 @@ impl Backend for NodeBackend {
         if self.core().models().servers_of(model).is_empty() {
             self.arrivals.wait_a_while(model).await.map_err(BackendError::Unavailable)?;
         }
-        self.formats.get_or_make(model, self.fetch_format(model)).await
+        let key = (model.clone(), self.core().models().id_of(model));
+        self.formats.get_or_make(&key, self.fetch_format(model)).await
     }
 
     fn has_service(&self, name: &str) -> bool {
@@ -285,7 +289,7 @@ mod tests {
     #[tokio::test]
     async fn a_model_whose_format_is_slow_keeps_nobody_from_another() {
         let formats: PerModel<u32> = PerModel::default();
-        let (slow, fast) = (ModelName::new("slow").unwrap(), ModelName::new("fast").unwrap());
+        let (slow, fast) = ((ModelName::new("slow").unwrap(), None), (ModelName::new("fast").unwrap(), None));
         let got = tokio::select! {
             biased;
             _ = formats.get_or_make(&slow, pending::<Result<u32, String>>()) => panic!("it never comes"),
@@ -298,7 +302,7 @@ mod tests {
     #[tokio::test]
     async fn what_could_not_be_made_is_tried_again_and_not_remembered() {
         let formats: PerModel<u32> = PerModel::default();
-        let model = ModelName::new("m").unwrap();
+        let model = (ModelName::new("m").unwrap(), None);
         assert_eq!(formats.get_or_make(&model, ready(Err("no"))).await, Err("no"));
         assert!(formats.0.lock().is_empty());
         assert_eq!(formats.get_or_make(&model, ready(Ok::<_, &str>(1))).await, Ok(Arc::new(1)));

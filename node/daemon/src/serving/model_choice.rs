@@ -152,6 +152,7 @@ mod tests {
     fn training(name: &str, fork_of: Option<&str>) -> ModelAnnouncement {
         ModelAnnouncement {
             model: name.parse().unwrap(),
+            id: None,
             branch: Default::default(),
             voters: Vec::new(),
             leader: None,

@@ -107,7 +107,7 @@ impl Liar {
         let change =
             Change::ShutOut { whom: Whom::Grant(GrantId(self.rng.random())), given_by: self.core.node(), since: None };
         let entry = Box::new(Verbatim::new(decided(&self.core, &roster, change)));
-        let call = LeaderCall { model: model.clone(), ask: Ask::Propose { entry, since: 0 } };
+        let call = LeaderCall { model: model.clone(), id: None, ask: Ask::Propose { entry, since: 0 } };
         for voter in known.voters {
             let _refused: Option<LeaderReply> = self.call(voter, Service::Leader, &call).await;
         }
@@ -120,6 +120,7 @@ impl Liar {
         let (voters, dropped) = (vec![self.core.node()], drops && self.reported > DROPPED_AFTER);
         self.publish(ModelAnnouncement {
             model: own,
+            id: None,
             voters,
             leader: None,
             running_job: None,

@@ -22,6 +22,7 @@ impl Liar {
         let (node, known) = (self.core.node(), self.core.models().get(model));
         let announcement = ModelAnnouncement {
             model: model.clone(),
+            id: None,
             branch,
             voters: vec![node],
             leader: Some((node, Term(u64::MAX))),
@@ -67,7 +68,7 @@ impl Liar {
     }
 
     async fn ask_holders(&self, model: &ModelName, ask: Ask) {
-        let call = LeaderCall { model: model.clone(), ask };
+        let call = LeaderCall { model: model.clone(), id: None, ask };
         for peer in self.holders() {
             let _refused: Option<LeaderReply> = self.call(peer, Service::Leader, &call).await;
         }

@@ -84,7 +84,7 @@ impl Liar {
 
     /// Asks every holder for the model's status and its task set, whose hash it guesses.
     pub(super) async fn read_weights(&mut self, model: &ModelName) {
-        let status = LeaderCall { model: model.clone(), ask: Ask::Status };
+        let status = LeaderCall { model: model.clone(), id: None, ask: Ask::Status };
         let tasks = BlobCall::Get(Manifest::of(&task_file()).chunks[0]);
         for peer in self.holders() {
             let has_status = match self.call(peer, Service::Leader, &status).await {

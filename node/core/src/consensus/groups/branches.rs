@@ -23,6 +23,8 @@ use crate::consensus::rules::survey::{Decision, Survey};
 const WORK_REMEMBERED: Duration = Duration::from_secs(30);
 /// How long a voter counts as running another release after it said so: twice the longest pause between two dials.
 const OTHER_PROTOCOL_REMEMBERED: Duration = Duration::from_secs(600);
+const NO_INTACT_VERSION: &str = "none of its recent versions is intact here. Start a server that has them, or make a \
+    new model with `starling model copy` from a version that `starling checkpoint list` shows";
 
 impl Groups {
     /// Surveys a group that has no leader, and opens a new branch if that is due and this node's to open. Otherwise it
@@ -80,6 +82,7 @@ impl Groups {
                 // A member that left the group, or lost its disk and kept its key, has no part in the survey.
                 Ok(LeaderReply::MemberState(state)) => Ok(state?),
                 Ok(other) => Err(MemberError::UnexpectedReply(Box::new(other))),
+                Err(MemberError::OtherModel) => return None,
                 Err(why) => Err(why),
             };
             Some((node, message.inspect(|state| self.note_branch(&group.model, node, state.branch))))
@@ -118,7 +121,24 @@ impl Groups {
         self.change_branch(group, open).await
     }
 
-    /// Opens a new branch now, as an operator asks: without the wait, and though a member may be set never to do it.
+    /// The models whose newest weights this node lacks since it has found a corrupt file, while no other member is alive to
+    /// give them. Blocks briefly.
+    #[must_use]
+    pub fn with_corrupt_weights(&self) -> Vec<(ModelName, PolicyVersion)> {
+        if starling_storage::files::corrupt_count(&self.store).unwrap_or_default() == 0 {
+            return Vec::new();
+        }
+        let groups: Vec<Arc<Group>> = self.groups.lock().values().cloned().collect();
+        let lost = |group: &Arc<Group>| {
+            let state = group.state.get();
+            let is_lost = group.disk.stores_all(state.served_manifests()).is_ok_and(|is_stored| !is_stored);
+            (is_lost && self.other_live_members(group).is_empty()).then(|| (group.model.clone(), state.version))
+        };
+        groups.iter().filter_map(lost).collect()
+    }
+
+    /// Opens a new branch now, as an operator asks: without the wait, and though a member may be set never to do it. A lone
+    /// leader does it to give up the steps whose weights it has lost.
     ///
     /// # Errors
     /// [`ReopenError`]: also while a majority of the voters is alive, and on a node that has not the newest state.
@@ -127,6 +147,14 @@ impl Groups {
         let refused = |reason: String| ReopenError::Refused { model: model.clone(), reason };
         self.wake_and_await_leader(&group).await;
         if let Some(leader) = group.leadership.get().leader {
+            if leader == self.node && self.other_live_members(&group).is_empty() {
+                let own = self.own_summary(&group).await.map_err(|error| refused(error.to_string()))?;
+                match own.filter(|own| own.stored != own.logged).map(|own| own.stored) {
+                    Some(Some(_intact)) => return Ok(self.open_branch(&group, 1, 0).await?),
+                    Some(None) => return Err(refused(NO_INTACT_VERSION.into())),
+                    None => {}
+                }
+            }
             return Err(refused(format!("its leader is {}", leader.short())));
         }
         if !self.is_authorized(&group, self.node) {

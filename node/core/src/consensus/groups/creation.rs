@@ -14,10 +14,11 @@ use super::Groups;
 use super::group::Group;
 use crate::consensus::errors::{CreateError, MemberError, ProposeError};
 use crate::consensus::log::type_config::Seat;
+use crate::consensus::rules::state::Event;
 
 impl Groups {
     /// Creates the model's group with these voters, this node among them, and logs its first entry. Trying again
-    /// after an error is safe. Two nodes must not create the same model with different voters.
+    /// after an error is safe.
     ///
     /// # Errors
     /// [`CreateError`]
@@ -32,6 +33,14 @@ impl Groups {
             return Err(CreateError::NotAVoter);
         }
         let group = self.open(model, None, &Lineage::default()).await?;
+        let id = if let ControlEntry::ModelCreated { roster, .. } = &first { roster.model_id() } else { None };
+        {
+            let _one_at_a_time = self.reserving.lock().await;
+            if group.inviter().is_some() && self.reservation(&group).is_some() {
+                return Err(CreateError::Reserved(model.clone()));
+            }
+            group.tell(Event::Reserved(id)).await;
+        }
         let mut seats = BTreeMap::from([(self.node, Seat { store: self.store_id })]);
         for voter in voters.iter().filter(|v| **v != self.node) {
             let seat = self
@@ -40,7 +49,14 @@ impl Groups {
                 .map_err(|reason| CreateError::Voter { node: *voter, reason })?;
             seats.insert(*voter, seat);
         }
-        match group.raft.initialize(seats).await {
+        let initialized = {
+            let _one_at_a_time = self.reserving.lock().await;
+            if group.read(|state| state.reserved.is_some_and(|(reserved, _)| reserved != id)) {
+                return Err(CreateError::Reserved(model.clone()));
+            }
+            group.raft.initialize(seats).await
+        };
+        match initialized {
             Ok(()) | Err(RaftError::APIError(InitializeError::NotAllowed(_))) => {}
             Err(error) => return Err(CreateError::Initialize { model: model.clone(), reason: error.to_string() }),
         }
@@ -57,7 +73,7 @@ impl Groups {
         loop {
             let reason = match self.ask_member(group, node, Ask::Join { lineage: group.lineage.clone() }).await {
                 Ok(LeaderReply::Joined { store }) => return Ok(Seat { store }),
-                Err(refused @ MemberError::Refused { .. }) => return Err(refused),
+                Err(refused @ (MemberError::Refused { .. } | MemberError::OtherModel)) => return Err(refused),
                 Ok(other) => return Err(MemberError::UnexpectedReply(Box::new(other))),
                 Err(reason) => reason,
             };

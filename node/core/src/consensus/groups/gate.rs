@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use starling_protocol::record::Role;
 use starling_protocol::wire::ModelAnnouncement;
-use starling_protocol::{Lineage, ModelName, NodeId, StoreId};
+use starling_protocol::{Lineage, ModelId, ModelName, NodeId, StoreId};
 use starling_transport::InboundError;
 
 use super::Groups;
@@ -48,7 +48,7 @@ impl Groups {
     pub async fn on_join(
         self: &Arc<Self>,
         from: NodeId,
-        model: &ModelName,
+        (model, id): (&ModelName, Option<ModelId>),
         lineage: &Lineage,
     ) -> Result<(), JoinError> {
         let serves = self.membership.of_record(from, |r| r.has(Role::Server)) == Some(true);
@@ -69,8 +69,7 @@ impl Groups {
             if !known {
                 return Err(stranger());
             }
-            group.tell(Event::Invited { by: from }).await;
-            return Ok(());
+            return self.accept(&group, from, id).await;
         }
         if !self.may_invite(model, from) {
             return Err(stranger());
@@ -80,8 +79,27 @@ impl Groups {
             return Err(JoinError::TooMany { from, max: GROUPS_PER_INVITER_MAX });
         }
         let group = self.open(model, Some(from), lineage).await?;
+        self.accept(&group, from, id).await
+    }
+
+    /// Listens to `from` from now on. An empty log that two models ask for goes to the lower id, so that all voters choose
+    /// the same one of two simultaneous creations.
+    async fn accept(&self, group: &Group, from: NodeId, id: Option<ModelId>) -> Result<(), JoinError> {
+        let _one_at_a_time = self.reserving.lock().await;
+        if group.is_empty() {
+            let is_repeated = group.inviter() == Some(from);
+            if self.reservation(group).is_some_and(|reserved| Some(reserved) < id) && !is_repeated {
+                return Err(JoinError::Reserved(group.model.clone()));
+            }
+            group.tell(Event::Reserved(id)).await;
+        }
         group.tell(Event::Invited { by: from }).await;
         Ok(())
+    }
+
+    /// The model that the group is reserved for, unless its creation has had its time.
+    pub(super) fn reservation(&self, group: &Group) -> Option<ModelId> {
+        group.read(|state| state.reserved).filter(|(_, at)| at.elapsed() < self.config.create_timeout)?.0
     }
 
     /// Whether this node has created as many groups as others would join at its request.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use openraft::RaftMetrics;
 use starling_protocol::control::ModelState;
-use starling_protocol::{Lineage, ModelName, NodeId, Term};
+use starling_protocol::{Lineage, ModelId, ModelName, NodeId, Term};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until};
 use tokio_util::sync::CancellationToken;
@@ -88,9 +88,10 @@ impl Group {
         self.metrics().membership_config.membership().get_node(&node).is_some()
     }
 
-    /// Whether this node opened the group to create its model, and has not applied the first entry.
-    pub(super) fn awaits_own_first_entry(&self) -> bool {
-        self.inviter().is_none() && self.lineage == Lineage::default() && self.state.get().model.is_none()
+    /// The id of the model in the log, or else of the one that the group is reserved for.
+    pub(super) fn model_id(&self) -> Option<ModelId> {
+        let logged = self.state.get().roster.model_id();
+        logged.or_else(|| self.read(|state| state.reserved?.0))
     }
 
     pub(super) fn metrics(&self) -> RaftMetrics<TypeConfig> {

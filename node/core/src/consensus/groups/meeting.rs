@@ -113,7 +113,7 @@ impl Groups {
                     }
                     rivals.push(rival);
                 }
-                Ok(None) => group.tell(MeetingEvent::RivalGone(node)).await,
+                Ok(None) | Err(MemberError::OtherModel) => group.tell(MeetingEvent::RivalGone(node)).await,
                 Err(reason) => outcome = outcome.and(Err(MeetingError::NoSummary { node, reason })),
             }
         }

@@ -29,7 +29,7 @@ use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::ModelState;
 use starling_protocol::record::Fitness;
 use starling_protocol::wire::{Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, Service};
-use starling_protocol::{Branch, Hash, Lineage, ModelName, NodeId, StoreId};
+use starling_protocol::{Branch, Hash, Lineage, ModelId, ModelName, NodeId, StoreId};
 use starling_transport::SharedTransport;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -87,12 +87,14 @@ pub struct Groups {
     /// Start of this node, from which times without a date are counted.
     started: Instant,
     opening: tokio::sync::Mutex<()>,
+    /// Held while an empty group is given to a model.
+    reserving: tokio::sync::Mutex<()>,
     shutdown: CancellationToken,
 }
 
 starling_send_sync::checked_send_sync!(
     Groups: node, store_id, transport, store, membership, authorization, invited, published, config, scope, groups,
-    announced, fitness, sightings, draining, paused, blobs, started, opening, shutdown
+    announced, fitness, sightings, draining, paused, blobs, started, opening, reserving, shutdown
 );
 
 impl std::fmt::Debug for Groups {
@@ -135,6 +137,7 @@ impl Groups {
             paused: AtomicBool::new(false),
             started: Instant::now(),
             opening: tokio::sync::Mutex::new(()),
+            reserving: tokio::sync::Mutex::new(()),
             shutdown,
         });
         drop(groups.scope.spawn(groups.clone().probe_disk()));
@@ -151,18 +154,22 @@ impl Groups {
     pub fn models(&self) -> Vec<ModelName> {
         self.groups.lock().keys().cloned().collect()
     }
-    /// Whether this node has a replica of the model. A creation that ended before the first entry was logged leaves a group
-    /// without a model, and may be repeated.
+    /// Whether this node has a replica of the model, or is about to get one. A creation that ended before the first entry
+    /// was logged leaves a group without a model, and any server may repeat it.
     #[must_use]
     pub fn has_replica(&self, model: &ModelName) -> bool {
         self.group(model).is_some_and(|group| {
             let metrics = group.metrics();
-            !group.awaits_own_first_entry() || metrics.last_applied.map(|id| id.index) < metrics.last_log_index
+            group.state.get().model.is_some()
+                || group.lineage != Lineage::default()
+                || metrics.last_applied.map(|id| id.index) < metrics.last_log_index
+                || group.inviter().is_some() && self.reservation(&group).is_some()
         })
     }
-    /// Whether this node has begun to create the model, and has not applied its first entry.
-    pub(crate) fn is_being_created(&self, model: &ModelName) -> bool {
-        self.group(model).is_some_and(|group| group.awaits_own_first_entry())
+    /// The id of the model in this node's log.
+    #[must_use]
+    pub fn model_id(&self, model: &ModelName) -> Option<ModelId> {
+        self.group(model)?.state.get().roster.model_id()
     }
     /// The model's state, as it changes.
     #[must_use]
@@ -228,10 +235,11 @@ impl Groups {
     }
 
     async fn ask_member(&self, group: &Group, node: NodeId, ask: Ask) -> Result<LeaderReply, MemberError> {
-        let body = encode(&LeaderCall { model: group.model.clone(), ask }).into();
+        let body = encode(&LeaderCall { model: group.model.clone(), id: group.model_id(), ask }).into();
         let reply = self.transport.call(node, Service::Leader, body, self.config.propose_timeout).await?;
         match decode("leader reply", &reply, CALL_LEN_BYTES_MAX)? {
             LeaderReply::Refused(peer_text) => Err(MemberError::Refused { peer_text }),
+            LeaderReply::OtherModel => Err(MemberError::OtherModel),
             reply => Ok(reply),
         }
     }

@@ -9,7 +9,7 @@ use tokio::time::{Instant, timeout};
 
 use super::Groups;
 use super::group::Group;
-use crate::consensus::errors::ChangeError;
+use crate::consensus::errors::{ChangeError, MemberError};
 use crate::consensus::rules::autopilot::{Change, Situation, plan};
 use crate::consensus::rules::facts::Member;
 use crate::consensus::rules::situation::{known_nodes, why_vote_is_needed};
@@ -31,6 +31,9 @@ impl Groups {
         let situation = group.read(|state| Situation::while_leading(&facts, state, resigned));
         let Some(change) = situation.and_then(|situation| plan(&situation)) else { return false };
         let done = timeout(limit, self.carry_out(group, change)).await;
+        if let (Change::AddLearner(node), Ok(Err(ChangeError::Member(MemberError::OtherModel)))) = (change, &done) {
+            group.tell(Event::HasOtherModel(node)).await;
+        }
         match &done {
             Ok(Ok(())) => tracing::info!(%model, ?change, "membership changed"),
             Ok(Err(error)) => tracing::warn!(%model, ?change, reason = error.to_string(), "membership not changed"),

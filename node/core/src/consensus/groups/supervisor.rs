@@ -86,7 +86,7 @@ impl Supervisor {
             }
             Action::AnnounceQuiet => self.announce_quiet(),
             Action::WakeVoters => {
-                let survey = encode(&LeaderCall { model: group.model.clone(), ask: Ask::Survey });
+                let survey = encode(&LeaderCall { model: group.model.clone(), id: group.model_id(), ask: Ask::Survey });
                 self.send(
                     Service::Leader,
                     groups.voters(&group.model).into_iter().map(|voter| (voter, survey.clone())),

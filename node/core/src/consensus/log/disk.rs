@@ -21,6 +21,7 @@ use starling_storage::{
 use crate::runtime::blocking;
 
 use super::consumed::by_version;
+use super::evaluations::EvaluationRows;
 use super::type_config::{Entry, LogId, Seat, StoredMembership, Vote};
 
 /// Longest value read back: a snapshot of some ten million consumed rollouts, as releases before 0.3.0 kept them.
@@ -37,12 +38,12 @@ pub(crate) struct Disk {
     retired: Arc<Mutex<bool>>,
 }
 
-/// The state machine after the entry `last_applied`, without the consumed rollouts.
+/// The state machine after the entry `last_applied`, without the consumed rollouts and the evaluations.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, serde::Deserialize)]
 pub(crate) struct AppliedState {
     pub(crate) last_applied: Option<LogId>,
     pub(crate) membership: StoredMembership,
-    /// The state without `consumed`: a row for each step keeps those, so that a step does not rewrite them all.
+    /// Rows keep what grows with the model's history, so that a step does not rewrite it all.
     pub(crate) state: ModelState,
 }
 
@@ -262,12 +263,11 @@ impl Disk {
         let members = openraft::Membership::new(vec![BTreeSet::from([opener])], nodes);
         applied.membership = StoredMembership::new(Some(last), members.map_err(io::Error::other)?);
         applied.state.lineage = lineage.clone();
-        applied.state.consumed = Default::default();
         self.log.delete_log_in(&mut batch);
         self.log.put_meta_in(&mut batch, RaftMeta::Vote, &encode(&Vote::new(term, opener)));
         self.log.put_meta_in(&mut batch, RaftMeta::LastPurged, &encode(&last));
         self.log.put_meta_in(&mut batch, RaftMeta::Committed, &encode(&Some(last)));
-        self.log.put_meta_in(&mut batch, RaftMeta::AppliedState, &encode(&applied));
+        self.put_applied(&mut batch, applied, &self.evaluation_rows()?);
         batch.put(Family::RaftMeta, self.inviter_key(), encode(&None::<NodeId>));
         self.put_lineage(&mut batch, &lineage);
         self.write(|log| log.store().write(batch, Durability::Synced))?;
@@ -354,7 +354,22 @@ impl Disk {
     pub(crate) fn applied(&self) -> io::Result<AppliedState> {
         let mut applied: AppliedState = self.meta(RaftMeta::AppliedState)?.unwrap_or_default();
         applied.state.consumed = self.consumed_of(&applied.state)?;
+        self.evaluation_rows()?.put_into(&mut applied.state);
         Ok(applied)
+    }
+
+    /// Adds the state to `batch`, with the change from the `stored` rows of evaluations to those that it returns.
+    pub(super) fn put_applied(
+        &self,
+        batch: &mut Batch,
+        mut applied: AppliedState,
+        stored: &EvaluationRows,
+    ) -> EvaluationRows {
+        applied.state.consumed = Default::default();
+        let rows = EvaluationRows::take_from(&mut applied.state);
+        self.change_evaluation_rows(batch, stored, &rows);
+        self.log.put_meta_in(batch, RaftMeta::AppliedState, &encode(&applied));
+        rows
     }
 
     /// Stores that the group exists, so that a restart finds it even if nothing was voted or logged yet.
@@ -367,15 +382,21 @@ impl Disk {
     }
 
     /// Writes the state together with the rows of the applied `steps`, each with its entry's term. Not synced: after a
-    /// power failure the entries are in the log and are applied again.
-    pub(crate) fn save_applied(&self, mut applied: AppliedState, steps: &[(StepCommitted, Term)]) -> io::Result<()> {
+    /// power failure the entries are in the log and are applied again. `stored` is the last call's result, if nothing
+    /// else has written the state since.
+    pub(super) fn save_applied(
+        &self,
+        applied: AppliedState,
+        steps: &[(StepCommitted, Term)],
+        stored: Option<EvaluationRows>,
+    ) -> io::Result<EvaluationRows> {
         let mut batch = Batch::new();
         for (step, logged) in steps {
             self.put_step(&mut batch, step, *logged)?;
         }
-        applied.state.consumed = Default::default();
-        self.log.put_meta_in(&mut batch, RaftMeta::AppliedState, &encode(&applied));
-        self.write(|log| log.store().write(batch, Durability::Buffered))
+        let rows = self.put_applied(&mut batch, applied, &stored.map_or_else(|| self.evaluation_rows(), Ok)?);
+        self.write(|log| log.store().write(batch, Durability::Buffered))?;
+        Ok(rows)
     }
 
     /// Replaces the whole state by a leader's snapshot.
@@ -385,7 +406,7 @@ impl Disk {
         for (version, ids) in by_version(consumed.to_sorted()) {
             self.put_consumed(&mut batch, version, &ids);
         }
-        self.log.put_meta_in(&mut batch, RaftMeta::AppliedState, &encode(&applied));
+        self.put_applied(&mut batch, applied, &self.evaluation_rows()?);
         self.write(|log| log.store().write(batch, Durability::Synced))
     }
 

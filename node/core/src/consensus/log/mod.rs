@@ -2,6 +2,7 @@
 
 pub(super) mod consumed;
 pub(super) mod disk;
+mod evaluations;
 pub(super) mod log_store;
 mod salvaged;
 pub(super) mod state_machine;

@@ -14,6 +14,7 @@ use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{Applied, ControlEntry, ModelState, Refusal, StepCommitted};
 
 use super::disk::{AppliedState, Disk, VALUE_LEN_BYTES_MAX};
+use super::evaluations::EvaluationRows;
 use super::type_config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::membership::Membership;
 use crate::watch::Sender;
@@ -30,6 +31,8 @@ pub(crate) struct StateMachine {
     last_applied: Option<LogId>,
     membership: StoredMembership,
     state: Arc<ModelState>,
+    /// The evaluations in the store, once this state machine has written them.
+    saved_evaluations: Option<EvaluationRows>,
     feed: Sender<Arc<ModelState>>,
     snapshot: Arc<Mutex<Option<Snapshot>>>,
 }
@@ -44,7 +47,16 @@ impl StateMachine {
             feed.replace(state.clone());
         }
         let (last_applied, membership) = (applied.last_applied, applied.membership);
-        Ok(Self { disk, mesh, last_applied, membership, state, feed, snapshot: Arc::default() })
+        Ok(Self {
+            disk,
+            mesh,
+            last_applied,
+            membership,
+            state,
+            saved_evaluations: None,
+            feed,
+            snapshot: Arc::default(),
+        })
     }
 
     fn applied(&self) -> AppliedState {
@@ -62,13 +74,14 @@ impl StateMachine {
         let needed: BTreeSet<_> = self.state.needed_manifests().map(|manifest| manifest.hash).collect();
         let released: Vec<_> =
             self.feed.get().needed_manifests().filter(|it| !needed.contains(&it.hash)).cloned().collect();
+        let stored = self.saved_evaluations.take();
         let save = move |disk: &Disk| {
             if !released.is_empty() {
                 disk.note_released(&released);
             }
-            disk.save_applied(applied, &steps)
+            disk.save_applied(applied, &steps, stored)
         };
-        self.disk.run(save).await?;
+        self.saved_evaluations = Some(self.disk.run(save).await?);
         if !Arc::ptr_eq(&self.state, &self.feed.get()) {
             self.feed.replace(self.state.clone());
         }
@@ -156,6 +169,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             membership: meta.last_membership.clone(),
             state: state.clone(),
         };
+        self.saved_evaluations = None;
         self.disk.run(move |d| d.install(applied)).await?;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

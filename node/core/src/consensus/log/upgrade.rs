@@ -77,8 +77,7 @@ impl Disk {
                 self.put_step(&mut batch, &step, term)?;
             }
         }
-        state.consumed = Default::default();
-        self.log.put_meta_in(&mut batch, RaftMeta::AppliedState, &encode(&AppliedState { state, ..applied }));
+        self.put_applied(&mut batch, AppliedState { state, ..applied }, &self.evaluation_rows()?);
         batch.delete(Family::RaftMeta, raft_meta_key(self.group(), RaftMeta::Complete.name()));
         self.write(|log| log.store().write(batch, Durability::Synced))
     }

@@ -116,6 +116,9 @@ impl Step<'_> {
             Event::LeaderWentQuiet => {}
             Event::Surveyed { by, is_member } => self.note_survey(by, is_member),
             Event::Invited { by } => self.state.inviter = Some(by),
+            // An invitation names its inviter next. A creation has none.
+            Event::Reserved(id) => (self.state.reserved, self.state.inviter) = (Some((id, now)), None),
+            Event::HasOtherModel(node) => drop(self.state.has_other_model.insert(node, now)),
             Event::AnnouncedQuiet { log_len } => self.state.announced_log_len = log_len,
             Event::Resigned(node) => self.state.resigned = node.map(|node| (node, now)),
             Event::Sighted { known, live } => self.state.sightings.note(facts.uptime, &known, &live),

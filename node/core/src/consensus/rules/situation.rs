@@ -1,6 +1,7 @@
 //! Turns the facts of a group into the situation from which the autopilot plans.
 
 use std::collections::BTreeSet;
+use std::time::Duration;
 
 use starling_protocol::NodeId;
 use starling_protocol::planted::{self, Bug};
@@ -11,6 +12,9 @@ use super::candidates::better_than_self;
 use super::facts::{GroupFacts, Member, Roles, Status, majority};
 use super::sightings::Sightings;
 use super::state::GroupState;
+
+/// A node with a different model of the same name can only join once it has a new store.
+const INVITE_AGAIN_AFTER: Duration = Duration::from_secs(300);
 
 impl Situation {
     /// The group as this node would lead it, if every live node were steady and no learner lagged.
@@ -70,7 +74,9 @@ impl Situation {
             return None;
         }
         let mut situation = Self::after_sightings(facts, &state.sightings, resigned);
-        situation.steady.retain(|node| !state.meeting.is_unsettled(*node));
+        let has_other_model =
+            |node: &NodeId| state.has_other_model.get(node).is_some_and(|at| facts.now - *at < INVITE_AGAIN_AFTER);
+        situation.steady.retain(|node| !state.meeting.is_unsettled(*node) && !has_other_model(node));
         let is_nearly_complete = |len: u64| len > 0 && len.saturating_add(LAG_ENTRIES_MAX) >= facts.log_len;
         situation.caught_up =
             facts.nodes(|member| member.log_len().is_some_and(is_nearly_complete) && facts.is_near(member));

@@ -1,9 +1,9 @@
 //! What a group's supervisor remembers, the events that it receives, and the actions that it carries out.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use starling_protocol::{NodeId, Term};
+use starling_protocol::{ModelId, NodeId, Term};
 use tokio::time::Instant;
 
 use super::facts::Unfit;
@@ -52,6 +52,10 @@ pub(crate) enum Event {
     Invited {
         by: NodeId,
     },
+    /// The group, whose log is empty, is to get this model.
+    Reserved(Option<ModelId>),
+    /// A node did not join, because it has a different model of this name.
+    HasOtherModel(NodeId),
     /// The mesh announces that the group went quiet with so many entries.
     AnnouncedQuiet {
         log_len: u64,
@@ -120,6 +124,10 @@ pub(crate) struct GroupState {
     /// Whether this node is a candidate in elections.
     pub(crate) stands: bool,
     pub(crate) inviter: Option<NodeId>,
+    /// The model that a creation or an invitation has last meant this group for, and when.
+    pub(crate) reserved: Option<(Option<ModelId>, Instant)>,
+    /// When each node last said that it has a different model of this name.
+    pub(crate) has_other_model: BTreeMap<NodeId, Instant>,
     pub(crate) tenures: Tenures,
     pub(crate) meeting: Meeting,
     /// How long each node has been alive or gone, while this node leads.
@@ -169,6 +177,8 @@ impl GroupState {
             unfit: config.witness.then_some(Unfit::Witness),
             stands: !config.witness,
             inviter,
+            reserved: None,
+            has_other_model: BTreeMap::new(),
             tenures: Tenures::default(),
             meeting: Meeting::default(),
             sightings: Sightings::default(),

@@ -1,0 +1,86 @@
+//! The evaluations of a run, which may not fit into one message, and so travel in pages apart from its status.
+
+use crate::NodeCore;
+use crate::history::{ASK_LIMIT, PAGE_LEN_BYTES};
+use crate::questions::QuestionError;
+use starling_protocol::codec::{decode, encode};
+use starling_protocol::control::EvaluationCompleted;
+use starling_protocol::roster::Level;
+use starling_protocol::status::{JobStatus, ModelStatus};
+use starling_protocol::wire::{Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, Service};
+use starling_protocol::{JobId, ModelName, NodeId};
+
+impl NodeCore {
+    /// [`NodeCore::model_status`] with the evaluations of its jobs.
+    #[must_use]
+    pub fn model_status_with_evaluations(&self, model: &ModelName) -> ModelStatus {
+        let mut status = self.model_status(model);
+        let Some(state) = self.groups().state(model).map(|state| state.get()) else { return status };
+        for job in &mut status.jobs {
+            job.evaluations = state.run(job.job).map(|run| run.evaluations(0, usize::MAX)).unwrap_or_default();
+            job.evaluations.truncate(job.evaluation_count);
+        }
+        status
+    }
+
+    /// Adds the evaluations that `job` lacks, from this node's log and from the other members of the model's group.
+    ///
+    /// # Errors
+    /// When no member that responds has them all.
+    pub async fn add_evaluations(&self, model: &ModelName, job: &mut JobStatus) -> Result<(), QuestionError> {
+        let mut members = self.models().group_of(model);
+        members.retain(|member| *member != self.node());
+        let mut failed = Vec::new();
+        for member in std::iter::once(self.node()).chain(members) {
+            while job.evaluations.len() < job.evaluation_count {
+                match self.evaluations_at(member, model, job.job, job.evaluations.len()).await {
+                    Ok(page) if !page.is_empty() => job.evaluations.extend(page),
+                    other => {
+                        failed.push(other.err().unwrap_or(QuestionError::NoReplica { member }));
+                        break;
+                    }
+                }
+            }
+        }
+        job.evaluations.truncate(job.evaluation_count);
+        if job.evaluations.len() < job.evaluation_count {
+            return Err(QuestionError::HistoryUnknown { model: model.clone(), failed });
+        }
+        Ok(())
+    }
+
+    async fn evaluations_at(
+        &self,
+        member: NodeId,
+        model: &ModelName,
+        job: JobId,
+        skipped: usize,
+    ) -> Result<Vec<EvaluationCompleted>, QuestionError> {
+        if member == self.node() {
+            return Ok(self.evaluations_for(member, model, job, skipped));
+        }
+        let (id, ask) = (self.models().id_of(model), Ask::Evaluations { job, skipped });
+        let call = encode(&LeaderCall { model: model.clone(), id, ask });
+        let reply = self.transport().call(member, Service::Leader, call.into(), ASK_LIMIT).await?;
+        match decode("leader reply", &reply, CALL_LEN_BYTES_MAX)? {
+            LeaderReply::Evaluations(page) => Ok(page),
+            _ => Err(QuestionError::NoReplica { member }),
+        }
+    }
+
+    /// Answers [`Ask::Evaluations`]. An untrusted node gets only those of a job that it may serve.
+    pub(crate) fn evaluations_for(
+        &self,
+        peer: NodeId,
+        model: &ModelName,
+        job: JobId,
+        skipped: usize,
+    ) -> Vec<EvaluationCompleted> {
+        let Some(state) = self.groups().state(model).map(|state| state.get()) else { return Vec::new() };
+        let is_invited = peer == self.node()
+            || self.invited().has_for(model, peer)
+            || self.groups().level_for(model, peer) >= Level::Invited;
+        let run = state.run(job).filter(|run| is_invited || run.current_job().spec.strangers.may_serve());
+        run.map(|run| run.evaluations(skipped, PAGE_LEN_BYTES)).unwrap_or_default()
+    }
+}
