@@ -98,6 +98,23 @@ fn three_jobs_use_a_pool_better_than_one() {
     assert!(gains.iter().all(|gain| *gain >= 1.35));
 }
 
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn a_fast_server_on_a_thin_uplink_costs_at_most_a_tenth_of_the_steps() {
+    let three = Pool { friends: 2, volunteers: 0, rank: 16, episodes: 64, duration_s: 4400, jobs: 1 }.scenario();
+    let thin = "{ name = 'thin', role = 'server', device = 'fast', uplink_mbit_s = 2, downlink_mbit_s = 200 }";
+    let fast = format!("device.fast = {{ gpu_speed = 2.0, gpu_scale = {SCALE} }}");
+    let four = three.replace("]\n[job]", &format!(", {thin}]\n{fast}\n[job]"));
+    let steps = |scenario: &str, seed| {
+        let outcome = run(&Arc::new(parse(scenario).expect("a scenario")), seed, false);
+        assert!(outcome.violations.is_empty(), "seed {seed}: {:?}", outcome.violations);
+        outcome.counts.steps
+    };
+    let found = [1, 2, 3, 4, 5].map(|seed| (steps(&three, seed), steps(&four, seed)));
+    eprintln!("the steps without and with the fourth server: {found:?}");
+    assert!(found.iter().all(|(without, with)| with * 10 >= without * 9));
+}
+
 fn check_targets(seed: u64) {
     let pool = |friends, volunteers, rank, episodes, duration_s| Pool {
         friends,
