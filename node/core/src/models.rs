@@ -171,15 +171,17 @@ impl Models {
         }
     }
 
-    /// Whether `a` replaces the known announcement of another branch, if only one of the two has a live voter. A branch
-    /// whose voters are all gone trains nothing, however great it is.
+    /// Whether `a` replaces the known announcement of another branch, if only one of the two has a live leader, or else a
+    /// live voter. A branch without them trains nothing, however great it is.
     fn prevails_by_life(&self, from: NodeId, a: &ModelAnnouncement) -> Option<bool> {
-        let old = self.lock().get(&a.model).filter(|it| it.announced.branch != a.branch)?.announced.voters.clone();
-        let [old, new] = [&old, &a.voters].map(|voters| voters.iter().any(|voter| self.membership.is_live(*voter)));
-        match (old, new) {
-            (true, false) => Some(false),
+        let old = self.lock().get(&a.model).filter(|it| it.announced.branch != a.branch)?.announced.clone();
+        let is_live = |node: &NodeId| self.membership.is_live(*node);
+        let life =
+            |it: &ModelAnnouncement| (it.leader.is_some_and(|(node, _)| is_live(&node)), it.voters.iter().any(is_live));
+        match life(a).cmp(&life(&old)) {
+            std::cmp::Ordering::Less => Some(false),
             // Other nodes may pass on a branch that its voters have left.
-            (false, true) if a.voters.contains(&from) => Some(true),
+            std::cmp::Ordering::Greater if a.voters.contains(&from) => Some(true),
             _ => None,
         }
     }

@@ -99,6 +99,25 @@ async fn no_more_models_are_known_than_there_may_be() {
     assert_eq!(models.reported().len(), 2048);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_client_follows_the_branch_that_has_a_leader() {
+    let world = world().await;
+    let models = world.core(id(CLIENT)).models().clone();
+    let of_server = |server: u8, leads: bool| ModelAnnouncement {
+        branch: Branch { generation: server, steps: 0, survivors: 1, opened_by: id(server) },
+        voters: vec![id(server)],
+        leader: leads.then_some((id(server), Term(1))),
+        dropped: false,
+        roster: 0,
+        ..announcement("apart")
+    };
+    for (server, leads, followed) in [(2, false, 2), (1, true, 1), (2, false, 1), (2, true, 2), (1, true, 2)] {
+        let announced = of_server(server, leads);
+        world.as_node(id(CLIENT), async { models.on_announcement(id(server), announced.clone()) }).await;
+        assert_eq!(models.get(&announced.model).unwrap().voters, [id(followed)], "after {announced:?}");
+    }
+}
+
 fn decision(world: &World, change: Change) -> ControlEntry {
     let roster = world.core(id(1)).authorization().roster(&model()).unwrap();
     let decision = Decision { roster: roster.id, number: roster.decisions, at: Timestamp(2), change };
