@@ -28,6 +28,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Semaphore;
+use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::Layer;
@@ -36,6 +37,8 @@ use tower_http::cors::{AllowHeaders, AllowOrigin, Any, CorsLayer};
 /// Connections at a time; more wait in the kernel. Eight times the calls that are answered at a time, 8192 × some 20
 /// KiB of buffers = 160 MiB at worst.
 pub(crate) const CONNECTIONS_MAX: usize = 8192;
+/// When all places have been taken for so long, the connections are closed as soon as they are idle.
+const FULL_MAX: Duration = Duration::from_secs(1);
 /// A TLS handshake must be over within this time.
 const HANDSHAKE_MAX: Duration = Duration::from_secs(10);
 /// Time from the last answer within which the next request's head must come: an idle connection is kept for as long.
@@ -104,19 +107,32 @@ fn refusal(status: StatusCode, code: &str, message: String) -> Response {
 
 /// Serves `app` until `shutdown`, then lets each connection finish its answer.
 pub async fn serve(listener: TcpListener, tls: Option<Arc<Tls>>, app: Router, shutdown: CancellationToken) {
+    serve_at_most(crate::lifecycle::open_files::connections(CONNECTIONS_MAX), listener, tls, app, shutdown).await;
+}
+
+async fn serve_at_most(
+    connections_max: usize,
+    listener: TcpListener,
+    tls: Option<Arc<Tls>>,
+    app: Router,
+    shutdown: CancellationToken,
+) {
     let app = if tls.is_some() { app.layer(axum::middleware::map_request(say_https)) } else { app };
-    let places = Arc::new(Semaphore::new(crate::lifecycle::open_files::connections(CONNECTIONS_MAX)));
+    let places = Arc::new(Semaphore::new(connections_max));
     let connections = TaskTracker::new();
-    let next = async || {
-        let place = places.clone().acquire_owned().await.ok()?;
-        Some((listener.accept().await, place))
-    };
-    while let Some(Some((accepted, place))) = shutdown.run_until_cancelled(next()).await {
+    let mut closing = shutdown.child_token();
+    while let Some(place) = shutdown.run_until_cancelled(timeout(FULL_MAX, places.clone().acquire_owned())).await {
+        let Ok(Ok(place)) = place else {
+            // Idle connections would keep commands out. They end now, and the others after their responses.
+            std::mem::replace(&mut closing, shutdown.child_token()).cancel();
+            continue;
+        };
+        let Some(accepted) = shutdown.run_until_cancelled(listener.accept()).await else { break };
         match accepted {
             Ok((stream, _)) => {
-                let (tls, app, shutdown) = (tls.clone(), app.clone(), shutdown.clone());
+                let (tls, app, closing) = (tls.clone(), app.clone(), closing.clone());
                 connections.spawn(async move {
-                    connection(stream, tls, app, shutdown).await;
+                    connection(stream, tls, app, closing).await;
                     drop(place);
                 });
             }
@@ -141,7 +157,7 @@ async fn connection(stream: TcpStream, tls: Option<Arc<Tls>>, app: Router, shutd
     let _ = stream.set_nodelay(true);
     let app = Extension(Connection::of(&stream)).layer(app);
     let Some(tls) = tls else { return talk(stream, app, shutdown).await };
-    match tokio::time::timeout(HANDSHAKE_MAX, tls.acceptor().accept(stream)).await {
+    match timeout(HANDSHAKE_MAX, tls.acceptor().accept(stream)).await {
         Ok(Ok(stream)) => talk(stream, app, shutdown).await,
         Ok(Err(error)) => tracing::debug!(%error, "a TLS handshake failed"),
         Err(_elapsed) => tracing::debug!("a TLS handshake took too long"),
@@ -167,5 +183,41 @@ async fn talk(
     };
     if let Err(error) = ended {
         tracing::debug!(%error, "an HTTP connection broke");
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::io::{AsyncReadExt, AsyncWriteExt};
+
+    #[tokio::test]
+    async fn idle_connections_make_room_and_a_slow_response_is_finished() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let address = listener.local_addr().unwrap();
+        let answer = Arc::new(tokio::sync::Notify::new());
+        let awaited = answer.clone();
+        let slow = async move || {
+            awaited.notified().await;
+            "slow"
+        };
+        let app = Router::new().route("/slow", get(slow)).route("/", get(async || "quick"));
+        tokio::spawn(serve_at_most(3, listener, None, app, CancellationToken::new()));
+        let send = async |request: &str| {
+            let mut stream = TcpStream::connect(address).await.unwrap();
+            stream.write_all(request.as_bytes()).await.unwrap();
+            stream
+        };
+        let read = async |mut stream: TcpStream| {
+            let mut text = String::new();
+            timeout(HEAD_MAX / 2, stream.read_to_string(&mut text)).await.unwrap().unwrap();
+            text
+        };
+        let busy = send("GET /slow HTTP/1.1\r\nhost: a\r\n\r\n").await;
+        let (silent, used) = (send("").await, send("GET / HTTP/1.1\r\nhost: a\r\n\r\n").await);
+        assert!(read(send("GET / HTTP/1.1\r\nhost: a\r\nconnection: close\r\n\r\n").await).await.ends_with("quick"));
+        assert!(read(silent).await.is_empty() && read(used).await.ends_with("quick"));
+        answer.notify_one();
+        assert!(read(busy).await.ends_with("slow"));
     }
 }
