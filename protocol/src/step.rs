@@ -25,14 +25,12 @@ use crate::alarm::MismatchAlarm;
 use crate::assignment::EvalPhase;
 use crate::deployment::{BundleId, Trained};
 use crate::difficulty::GroupOutcome;
-use crate::episode::EpisodeSpec;
 use crate::ids::{GroupId, Hash, JobId, NodeId, PolicyVersion, RolloutId, Term};
 use crate::judge::Scores;
 use crate::ledger::Bottleneck;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::mix::SetProgress;
 use crate::not_finite;
-use crate::rollout::Rollout;
 use crate::run::Run;
 use crate::shared_step::{ServerShare, Unshared};
 use crate::time::Timestamp;
@@ -197,13 +195,6 @@ pub struct LimitReward {
 }
 
 impl StepMetrics {
-    /// The reward with which the step trained `rollout`, which [needed one](Rollout::needs_limit_reward).
-    #[must_use]
-    pub fn limit_reward(&self, rollout: &Rollout, episode: &EpisodeSpec) -> f32 {
-        let of_group = self.limit_rewards.iter().find(|it| it.group == rollout.group);
-        of_group.map_or_else(|| episode.limit_reward_of(&rollout.task.set, &self.lowest_rewards), |it| it.reward)
-    }
-
     /// Every mean over the step's episodes with its group and its name, for curves.
     #[must_use]
     pub fn series(&self) -> Vec<(&'static str, String, f64)> {

@@ -169,6 +169,12 @@ async fn episodes_of_several_stores_are_listed_in_whole_groups() -> anyhow::Resu
 }
 
 #[tokio::test]
+async fn every_node_shows_the_rewards_and_advantages_that_trained() -> anyhow::Result<()> {
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    browser.run_python(&python()?, "dashboard_rewards.py", &[], 2 * LIMIT).await
+}
+
+#[tokio::test]
 async fn a_job_that_is_resumed_after_another_is_shown_as_one() -> anyhow::Result<()> {
     let Some(browser) = Browser::find().await? else { return Ok(()) };
     browser.run_python(&python()?, "dashboard_resumed.py", &[], 2 * LIMIT).await

@@ -6,9 +6,9 @@ use crate::runtime::blocking;
 use futures::stream::{FuturesUnordered, StreamExt};
 use starling_protocol::rollout::read_rollout;
 use starling_protocol::wire::ModelsCall;
-use starling_protocol::wire::episodes::{EpisodeSummary, EpisodesCall, EpisodesReply};
+use starling_protocol::wire::episodes::{EpisodeSummary, EpisodesCall, EpisodesReply, StepBatch};
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId};
-use starling_storage::{Store, StoreError, rollouts, steps};
+use starling_storage::{Store, StoreError, consumed, rollouts, steps};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// An answer takes no further step once it has this many ids, which are 32 KiB, or this many steps.
@@ -22,14 +22,27 @@ const READ_LEN_BYTES: usize = 8 << 20;
 impl NodeCore {
     /// The rollouts of up to `count` steps of a job, from step `newest` backwards. The list is empty if the members that
     /// answer have no record of that step, and `None` if no member of the model's group answers.
-    pub async fn batches(&self, model: &ModelName, job: JobId, newest: u64, count: u32) -> Option<Vec<Vec<RolloutId>>> {
+    pub async fn batches(&self, model: &ModelName, job: JobId, newest: u64, count: u32) -> Option<Vec<StepBatch>> {
+        self.ask_for_batches(model, EpisodesCall::Batches { job, newest, count }).await
+    }
+
+    /// The step that consumed a rollout, if a member that answers has a record of it.
+    pub async fn batch_with(&self, model: &ModelName, id: RolloutId) -> Option<StepBatch> {
+        self.ask_for_batches(model, EpisodesCall::BatchWith(id)).await?.pop()
+    }
+
+    async fn ask_for_batches(&self, model: &ModelName, call: EpisodesCall) -> Option<Vec<StepBatch>> {
         let mut members = self.models().group_of(model);
         members.retain(|member| *member != self.node());
         members.sort_by_key(|member| !self.transport().is_connected(*member));
         let own = self.groups().state(model).map(|_| self.node());
         let mut batches = None;
         for member in own.into_iter().chain(members) {
-            match self.ask_about_episodes(member, model, EpisodesCall::Batches { job, newest, count }).await {
+            // Nobody has the step of an episode that has not trained, and its page must not wait for a dead member.
+            if batches.is_some() && !self.membership().is_live(member) {
+                continue;
+            }
+            match self.ask_about_episodes(member, model, call.clone()).await {
                 Some(reply) if !reply.batches.is_empty() => return Some(reply.batches),
                 // A member that got a snapshot lacks the steps before it.
                 Some(_) => batches = Some(Vec::new()),
@@ -104,6 +117,13 @@ impl NodeCore {
                 let batches = blocking(move || read_batches(&*store, &model, &versions)).await??;
                 EpisodesReply { batches, ..EpisodesReply::default() }
             }
+            EpisodesCall::BatchWith(id) => {
+                let read = move || read_batches(&*store, &model, consumed::is_consumed(&*store, id)?.as_slice());
+                let mut batches = blocking(read).await??;
+                // The rollout may be another model's.
+                batches.retain(|batch| batch.consumed.contains(&id));
+                EpisodesReply { batches, ..EpisodesReply::default() }
+            }
             EpisodesCall::Summaries(ids) => blocking(move || read_summaries(&*store, &model, &ids)).await??,
         })
     }
@@ -123,17 +143,13 @@ impl NodeCore {
     }
 }
 
-fn read_batches(
-    store: &dyn Store,
-    model: &ModelName,
-    versions: &[PolicyVersion],
-) -> Result<Vec<Vec<RolloutId>>, StoreError> {
+fn read_batches(store: &dyn Store, model: &ModelName, versions: &[PolicyVersion]) -> Result<Vec<StepBatch>, StoreError> {
     let mut batches = Vec::new();
     let mut ids = 0;
     for version in versions {
         let Some(step) = steps::step(store, model, *version)?.filter(|_| ids < BATCH_IDS) else { break };
         ids += step.consumed.len();
-        batches.push(step.consumed);
+        batches.push(step.into());
     }
     Ok(batches)
 }

@@ -1,6 +1,7 @@
 //! A running node as its HTTP handlers see it.
 
 use crate::admin::job_progress::ProgressCache;
+use crate::admin::trained::AdvantageCache;
 use crate::guest::credit::Credit;
 use crate::guest::pauses::Pauses;
 use crate::metrics::Metrics;
@@ -51,6 +52,7 @@ pub struct Node {
     /// The keys and tokens of the node's options.
     pub(crate) secrets: Arc<starling_agents::Secrets>,
     pub(crate) job_progress: Arc<ProgressCache>,
+    pub(crate) advantages: Arc<AdvantageCache>,
     /// Held while a script's job chooses its model and is logged.
     pub(crate) submissions: Arc<tokio::sync::Mutex<()>>,
     /// The progress of each set that is being tokenized.
@@ -67,7 +69,7 @@ pub struct Node {
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier, job_progress, submissions, data, secrets, engine, model_choice
+    progress, notifier, job_progress, advantages, submissions, data, secrets, engine, model_choice
 );
 
 impl std::fmt::Debug for Node {

@@ -12,7 +12,8 @@ use starling_protocol::ledger::{Admission, Ledger};
 use starling_protocol::reward::Reward;
 use starling_protocol::rollout::VerifiedRollout;
 use starling_protocol::roster::Strangers;
-use starling_protocol::step::{EvalScore, StepMetrics};
+use starling_protocol::step::EvalScore;
+use starling_protocol::wire::episodes::StepBatch;
 use std::collections::BTreeSet;
 
 /// Steps of one group of two episodes of the set `b`.
@@ -103,8 +104,10 @@ fn an_overflow_trains_with_the_lowest_reward_of_its_group_which_the_step_logs() 
         assert_eq!(trained.iter().find(|it| it.id == cut_off.id).unwrap().rollout.score(), Some(-2.0));
         let (lowest_rewards, limit_rewards) =
             (ledger.lowest_rewards_of_batch().clone(), ledger.limit_rewards_of_batch());
-        let logged = StepMetrics { lowest_rewards, limit_rewards, ..StepMetrics::default() };
-        assert_eq!(Some(logged.limit_reward(&cut_off.rollout, &small().episode)), Some(-2.0));
+        let logged = StepBatch { lowest_rewards, limit_rewards, ..StepBatch::default() };
+        let mut exported = cut_off.rollout.clone();
+        logged.set_reward(cut_off.id, &mut exported, &small());
+        assert_eq!(exported.score(), Some(-2.0));
     }
 }
 

@@ -136,11 +136,11 @@ pub struct RolloutDetails {
 pub struct TrainingUse {
     /// The version that the step made.
     pub version: PolicyVersion,
-    /// Whether the rewards of the rollout's group differ; otherwise its advantage was zero. Null if this node does not
-    /// store the whole group.
+    /// Whether the rewards of the rollout's group differ; otherwise its advantage was zero. Null if this node cannot
+    /// read all rollouts that the advantage depends on.
     pub teaches: Option<bool>,
     /// One advantage for the whole episode, or one for each turn if turns or agents have rewards of their own. Null if
-    /// this node does not store all rollouts that they depend on.
+    /// this node cannot read all rollouts that they depend on.
     #[serde(default)]
     pub advantages: Option<Vec<f32>>,
     /// Whether the episode was masked, and so got no gradient.

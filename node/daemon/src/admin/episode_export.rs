@@ -1,6 +1,5 @@
 //! `POST /jobs/episodes`: a job's episodes a page at a time, so that an export's memory does not grow with their number.
 
-use super::trained::set_trained_reward;
 use crate::error::AdminError;
 use crate::node::Node;
 use starling_api::types::episode_export::{
@@ -14,7 +13,7 @@ use starling_protocol::assignment::Purpose;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::rollout::{Rollout, VerifiedRollout};
 use starling_protocol::run::Run;
-use starling_protocol::step::StepCommitted;
+use starling_protocol::wire::episodes::StepBatch;
 use starling_protocol::{JobId, NodeId, RolloutId};
 use starling_storage::{consumed, steps};
 use std::sync::Arc;
@@ -26,7 +25,7 @@ const PAGE_LEN: u32 = 32;
 struct PageIds {
     ids: Vec<RolloutId>,
     /// The step that took them, with its number in the job.
-    step: Option<(u64, StepCommitted)>,
+    step: Option<(u64, StepBatch)>,
     next: Option<EpisodeCursor>,
 }
 
@@ -58,7 +57,7 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
             Purpose::Train => 0,
         };
         if let Some((_, step)) = &step {
-            set_trained_reward(&mut rollout, id, step, &job.spec);
+            step.set_reward(id, &mut rollout, &job.spec);
         } else if rollout.needs_limit_reward() {
             rollout.reward = job.limit_reward(&rollout.task.set).into();
             rollout.unscored = false;
@@ -99,7 +98,7 @@ async fn of_step(node: &Node, run: &Run<'_>, number: u64, offset: usize) -> Resu
         offset if offset < step.consumed.len() => EpisodeCursor::Step { number, offset },
         _ => EpisodeCursor::Step { number: number.saturating_add(1), offset: 0 },
     };
-    Ok(PageIds { ids, step: Some((number, step)), next: Some(next) })
+    Ok(PageIds { ids, step: Some((number, step.into())), next: Some(next) })
 }
 
 /// The rollouts behind `after` that no step took, of the run's job with the index `submission`.

@@ -17,7 +17,7 @@ pub(crate) mod status;
 mod store;
 mod thanks;
 mod tickets;
-mod trained;
+pub(crate) mod trained;
 pub(crate) mod versions;
 
 pub(crate) use agents::list as list_agents;

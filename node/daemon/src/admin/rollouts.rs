@@ -7,7 +7,7 @@ use starling_api::types::rollouts::{RolloutDetails, RolloutEntry, RolloutList, R
 use starling_core::runtime::blocking;
 use starling_gateway::Backend;
 use starling_protocol::RolloutId;
-use starling_protocol::rollout::read_rollout;
+use starling_protocol::rollout::{Rollout, read_rollout};
 use starling_protocol::timeline::fork_causes;
 use starling_storage::{Store, consumed, rollouts};
 
@@ -39,11 +39,14 @@ pub(crate) async fn show(node: Node, id: RolloutPrefix) -> Result<RolloutDetails
     let id = meant(&**node.core.store(), &id)?;
     let bytes = rollouts::get_rollout(&**node.core.store(), id).map_err(AdminError::failed)?;
     let bytes = bytes.ok_or_else(|| AdminError::missing(format!("rollout {id} is not in this node's store")))?;
-    let mut rollout = read_rollout(&bytes).map_err(AdminError::failed)?;
+    let rollout = read_rollout(&bytes).map_err(AdminError::failed)?;
+    Ok(RolloutDetails { len_bytes: bytes.len(), ..details(&node, id, rollout).await })
+}
+
+/// The details of a rollout from any store, without the length of its stored form.
+pub(crate) async fn details(node: &Node, id: RolloutId, mut rollout: Rollout) -> RolloutDetails {
     rollout.message_log.clear();
-    let (reader, read) = (node.clone(), rollout.clone());
-    let used = blocking(move || use_of(&reader, id, &read)).await.map_err(AdminError::failed)?;
-    let (trained, judged) = used.map_err(AdminError::failed)?;
+    let (trained, judged) = use_of(node, id, &rollout).await;
     let (mut texts, mut messages) = (Vec::new(), Vec::new());
     if let Ok(format) = Backend::chat_format(&*node.backend, &rollout.model).await {
         texts = rollout.timelines.iter().map(|t| format.decode(&t.tokens)).collect();
@@ -51,17 +54,7 @@ pub(crate) async fn show(node: Node, id: RolloutPrefix) -> Result<RolloutDetails
     }
     let fork_causes = fork_causes(&rollout);
     let total_reward = judged.as_ref().map_or(&rollout.reward, |judged| &judged.reward).value();
-    Ok(RolloutDetails {
-        id,
-        len_bytes: bytes.len(),
-        rollout,
-        total_reward,
-        fork_causes,
-        texts,
-        messages,
-        trained,
-        judged,
-    })
+    RolloutDetails { id, len_bytes: 0, rollout, total_reward, fork_causes, texts, messages, trained, judged }
 }
 
 /// The rollout whose id begins with `digits`.

@@ -1,56 +1,107 @@
-//! What a step made of a rollout that it consumed, as far as this node's store says it.
+//! What a step made of a rollout that it consumed. Other nodes may hold the step and the rest of its group.
 
 use crate::node::Node;
+use parking_lot::Mutex;
 use starling_api::types::rollouts::{JudgeScores, TrainingUse};
-use starling_protocol::RolloutId;
+use starling_core::NodeCore;
 use starling_protocol::advantage::AdvantageRule;
-use starling_protocol::credit::{Credit, credits, teaches};
+use starling_protocol::assignment::Purpose;
+use starling_protocol::credit::{Credit, credits};
 use starling_protocol::job::JobSpec;
-use starling_protocol::judge::Scores;
-use starling_protocol::rollout::{Rollout, read_rollout};
-use starling_protocol::step::StepCommitted;
-use starling_storage::{Store, StoreError, consumed, rollouts, steps};
+use starling_protocol::rollout::{Rollout, VerifiedRollout};
+use starling_protocol::wire::episodes::StepBatch;
+use starling_protocol::{PolicyVersion, RolloutId};
+use std::collections::BTreeMap;
 
-/// Both; `None` before a step consumed the rollout, and where no judge scored it. Reads its group, so it blocks.
-pub(crate) fn use_of(
+/// Rollouts that are fetched at once, each of at most 4 MiB.
+const PAGE_LEN: usize = 32;
+/// The cache is emptied at this length. An entry has at most 16 KiB, for 4,096 turns, and usually 100 bytes.
+const CACHED_MAX: usize = 4096;
+
+/// The advantages of rollouts in the step that made a version; `None` if a rollout's group had no gradient.
+type Advantages = BTreeMap<(PolicyVersion, RolloutId), Option<Vec<f32>>>;
+
+/// An open page asks once a second, and a group's page for each episode, while each answer needs the whole group.
+#[derive(Debug, Default)]
+pub(crate) struct AdvantageCache(Mutex<Advantages>);
+
+/// Both; `None` before a step consumed the rollout, and where no judge scored it.
+pub(super) async fn use_of(
     node: &Node,
     id: RolloutId,
     rollout: &Rollout,
-) -> Result<(Option<TrainingUse>, Option<JudgeScores>), StoreError> {
-    let store = &**node.core.store();
-    let Some(version) = consumed::is_consumed(store, id)? else { return Ok((None, None)) };
-    let step = steps::step(store, &rollout.model, version)?;
-    let state = node.core.groups().state(&rollout.model).map(|state| state.get());
-    let job = state.as_ref().and_then(|state| state.jobs.iter().find(|job| job.job == rollout.job));
-    let masked = job.is_some_and(|job| job.spec.episode.masks(rollout));
-    let mut unknown = TrainingUse { version, teaches: None, advantages: None, masked, group: Vec::new() };
-    let (Some(step), Some(job)) = (step, job) else { return Ok((Some(unknown), None)) };
-    let judging = &job.spec.judging;
-    let judged = scores_of(&step, id).filter(|_| !rollout.needs_limit_reward()).map(|scores| JudgeScores {
+) -> (Option<TrainingUse>, Option<JudgeScores>) {
+    if rollout.purpose != Purpose::Train {
+        return (None, None);
+    }
+    let unknown =
+        |version| TrainingUse { version, teaches: None, advantages: None, masked: rollout.masked, group: Vec::new() };
+    let Some((batch, spec)) = step_of(&node.core, id, rollout).await else {
+        let versions = node.core.trained(&rollout.model, vec![id]).await.ok();
+        return (versions.and_then(|versions| versions[0]).map(unknown), None);
+    };
+    let judging = &spec.judging;
+    let judged = batch.scores_of(id).filter(|_| !rollout.needs_limit_reward()).map(|scores| JudgeScores {
         reward: judging.reward(&rollout.reward, scores),
         scores: judging.judges.iter().map(|j| j.name.clone()).zip(scores.iter().copied()).collect(),
     });
-    let size = job.spec.group_size as usize;
-    // Groups of callers' tasks have any size.
-    let place = step.consumed.iter().position(|consumed| *consumed == id).filter(|_| !job.spec.has_callers_tasks());
-    let Some(place) = place.filter(|_| size > 0) else { return Ok((Some(unknown), judged)) };
-    let read = |ids: &[RolloutId]| -> Result<Option<Vec<Rollout>>, StoreError> {
-        ids.iter().map(|id| trained_as(store, &step, *id, &job.spec)).collect()
-    };
-    unknown.group = step.consumed.chunks(size).nth(place / size).unwrap_or_default().to_vec();
-    let group = read(&unknown.group)?;
-    let Some(group) = group.filter(|group| group.len() == size) else { return Ok((Some(unknown), judged)) };
-    let (_, rule) = rule_of(&job.spec, rollout);
-    let teaches = Some(teaches(rule, &group.iter().collect::<Vec<_>>()));
-    let advantages = match rule {
-        AdvantageRule::Grpo | AdvantageRule::MeanOnly | AdvantageRule::LeaveOneOut | AdvantageRule::Formula(_) => {
-            advantages(&job.spec, &group, place % size)
+    // Groups of callers' tasks have any size, so only the whole batch shows them.
+    let group = batch.consumed.chunks(spec.group_size.max(1) as usize).find(|group| group.contains(&id));
+    let group = group.filter(|_| !spec.has_callers_tasks()).unwrap_or_default();
+    let spans_batch = matches!(rule_of(&spec, rollout).1, AdvantageRule::Batch | AdvantageRule::GroupMeanBatchStd);
+    let compared = if spans_batch || group.is_empty() { &batch.consumed[..] } else { group };
+    let key = (batch.version, id);
+    let mut known = node.advantages.0.lock().get(&key).cloned();
+    if known.is_none()
+        && let Some(rollouts) = as_trained(&node.core, &batch, &spec, compared).await
+        && let Some(mut computed) = advantages(&spec, batch.version, rollout, &rollouts)
+    {
+        known = computed.get(&key).cloned();
+        let mut cached = node.advantages.0.lock();
+        if cached.len() >= CACHED_MAX {
+            cached.clear();
         }
-        AdvantageRule::Batch | AdvantageRule::GroupMeanBatchStd => {
-            read(&step.consumed)?.and_then(|batch| advantages(&job.spec, &batch, place))
-        }
+        cached.append(&mut computed);
+    }
+    let used = TrainingUse {
+        teaches: known.as_ref().map(Option::is_some),
+        advantages: known.map(|advantages| advantages.unwrap_or_else(|| vec![0.0])),
+        masked: spec.episode.masks(rollout),
+        group: group.to_vec(),
+        ..unknown(batch.version)
     };
-    Ok((Some(TrainingUse { teaches, advantages, ..unknown }), judged))
+    (Some(used), judged)
+}
+
+/// The step that consumed a rollout, with the settings of its job.
+async fn step_of(core: &NodeCore, id: RolloutId, rollout: &Rollout) -> Option<(StepBatch, JobSpec)> {
+    // The members would refuse the question, and report this node for it.
+    if !core.invited().has_for(&rollout.model, core.node()) {
+        return None;
+    }
+    Some((core.batch_with(&rollout.model, id).await?, core.job(&rollout.model, rollout.job).await?))
+}
+
+/// These rollouts of `batch` with the rewards that trained, and without their tokens; `None` if no node gives one of them.
+async fn as_trained(
+    core: &NodeCore,
+    batch: &StepBatch,
+    spec: &JobSpec,
+    ids: &[RolloutId],
+) -> Option<Vec<VerifiedRollout>> {
+    let mut holders = core.invited().holders();
+    holders.retain(|holder| core.invited().has_for(&spec.model, *holder));
+    let mut all = Vec::new();
+    for page in ids.chunks(PAGE_LEN) {
+        let mut found = core.rollouts().search(page, &mut holders).await;
+        for id in page {
+            let mut next = found.swap_remove(found.iter().position(|it| it.id == *id)?);
+            (next.rollout.timelines, next.rollout.message_log) = Default::default();
+            batch.set_reward(*id, &mut next.rollout, spec);
+            all.push(next);
+        }
+    }
+    Some(all)
 }
 
 /// The rule for a rollout's advantages, with the name of its task set if that has a rule of its own.
@@ -60,47 +111,31 @@ fn rule_of<'a>(spec: &'a JobSpec, rollout: &Rollout) -> (Option<&'a str>, &'a Ad
     own.unwrap_or((None, &spec.trainer.algorithm.advantage))
 }
 
-/// The advantages of the rollout at `place` in `batch`, which consists of whole groups.
-fn advantages(spec: &JobSpec, batch: &[Rollout], place: usize) -> Option<Vec<f32>> {
-    let (own, size) = (batch.get(place)?, spec.group_size as usize);
-    let compared = batch.chunks(size).filter(|group| rule_of(spec, &group[0]) == rule_of(spec, own));
-    let groups: Vec<Vec<&Rollout>> = compared.map(|group| group.iter().collect()).collect();
-    let index = groups.iter().position(|group| group.iter().all(|rollout| rollout.group == own.group))?;
-    let advantages = match credits(rule_of(spec, own).1, &groups).ok()?.0.swap_remove(index) {
-        None => vec![0.0],
-        Some(group) => match group.into_iter().nth(place % size)? {
-            Credit::Episode(advantage) => vec![advantage],
-            Credit::Turns(advantages) => advantages,
-        },
-    };
-    let scale = spec.tasks.iter().find(|set| set.name == own.task.set).map_or(1.0, |set| set.own.scale);
-    Some(advantages.into_iter().map(|advantage| advantage * scale).collect())
-}
-
-fn scores_of(step: &StepCommitted, id: RolloutId) -> Option<&Scores> {
-    step.scores.get(step.consumed.iter().position(|consumed| *consumed == id)?)
-}
-
-/// A rollout of this store with the reward that it trained with.
-fn trained_as(
-    store: &dyn Store,
-    step: &StepCommitted,
-    id: RolloutId,
+/// The advantages of those groups among `rollouts` that have the same rule as `own`.
+fn advantages(
     spec: &JobSpec,
-) -> Result<Option<Rollout>, StoreError> {
-    let Some(mut rollout) = rollouts::get_rollout(store, id)?.and_then(|bytes| read_rollout(&bytes).ok()) else {
-        return Ok(None);
+    version: PolicyVersion,
+    own: &Rollout,
+    rollouts: &[VerifiedRollout],
+) -> Option<Advantages> {
+    let mut groups: Vec<&[VerifiedRollout]> = match spec.has_callers_tasks() {
+        true => rollouts.chunk_by(|a, b| a.rollout.task.id == b.rollout.task.id).collect(),
+        false => rollouts.chunks(spec.group_size.max(1) as usize).collect(),
     };
-    set_trained_reward(&mut rollout, id, step, spec);
-    Ok(Some(rollout))
-}
-
-/// Gives a rollout the reward with which `step` trained on it.
-pub(super) fn set_trained_reward(rollout: &mut Rollout, id: RolloutId, step: &StepCommitted, spec: &JobSpec) {
-    if rollout.needs_limit_reward() {
-        rollout.reward = step.metrics.limit_reward(rollout, &spec.episode).into();
-        rollout.unscored = false;
-    } else if let Some(scores) = scores_of(step, id) {
-        (rollout.reward, rollout.unscored) = (spec.judging.reward(&rollout.reward, scores), false);
+    let rule = rule_of(spec, own);
+    groups.retain(|group| rule_of(spec, &group[0].rollout) == rule);
+    let records: Vec<Vec<&Rollout>> = groups.iter().map(|group| group.iter().map(|it| &it.rollout).collect()).collect();
+    let mut all = Advantages::new();
+    for (group, of_group) in groups.into_iter().zip(credits(rule.1, &records).ok()?.0) {
+        let set = spec.tasks.iter().find(|set| set.name == group[0].rollout.task.set);
+        let scale = set.map_or(1.0, |set| set.own.scale);
+        for (place, member) in group.iter().enumerate() {
+            let scaled = of_group.as_ref().map(|of_group| match &of_group[place] {
+                Credit::Episode(advantage) => vec![advantage * scale],
+                Credit::Turns(advantages) => advantages.iter().map(|advantage| advantage * scale).collect(),
+            });
+            all.insert((version, member.id), scaled);
+        }
     }
+    Some(all)
 }

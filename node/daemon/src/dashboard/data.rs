@@ -82,10 +82,12 @@ impl Page {
         to_json(&admin::models::view(model, status, quotes))
     }
 
-    /// A rollout of this node's store, or one that this node ran.
+    /// A rollout of this node's store, or one that another node lets it read.
     async fn rollout(&self, id: &str) -> Result<Value, AdminError> {
         match (admin::rollouts::show(self.node.clone(), id.parse().map_err(AdminError::bad)?).await, id.parse()) {
-            (Err(error), Ok(id)) if error.status() == StatusCode::NOT_FOUND => self.own_episode(id).await,
+            (Err(error), Ok(id)) if error.status() == StatusCode::NOT_FOUND => {
+                to_json(&admin::rollouts::details(&self.node, id, self.episode(id).await?).await)
+            }
             (found, _) => to_json(&found?),
         }
     }

@@ -10,7 +10,7 @@ use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::collection::CALLERS_SET;
 use starling_protocol::job::JobSpec;
 use starling_protocol::status::JobStatus;
-use starling_protocol::wire::episodes::EpisodeSummary;
+use starling_protocol::wire::episodes::{EpisodeSummary, StepBatch};
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId};
 
 /// The most episodes in a page of those that no step has used: 1,024 × about 300 bytes.
@@ -125,16 +125,17 @@ impl Page {
             list.next = listed.get(UNTRAINED_MAX as usize - 1).copied();
             // A holder outside the model's group does not know which rollouts the steps took.
             let trained = core.trained(&model, listed.clone()).await.map_err(AdminError::failed)?;
-            vec![listed.into_iter().zip(trained).filter(|(_, version)| version.is_none()).map(|(id, _)| id).collect()]
+            let untrained = listed.into_iter().zip(trained).filter(|(_, version)| version.is_none());
+            vec![StepBatch { consumed: untrained.map(|(id, _)| id).collect(), ..StepBatch::default() }]
         };
-        let ids = batches.concat();
+        let ids: Vec<RolloutId> = batches.iter().flat_map(|batch| &batch.consumed).copied().collect();
         let mut found = core.summaries(&model, &ids, &mut answering).await;
         list.missing = ids.len() - found.len();
         list.unreachable = holders.into_iter().filter(|holder| !answering.contains(holder)).collect();
         for (back, batch) in (0..).zip(batches) {
             let step = step.map(|newest| newest.saturating_sub(back));
             let taker = step.and_then(|step| submissions.iter().rfind(|submission| submission.first_step < step));
-            let summaries = batch.iter().filter_map(|id| found.remove(id)).collect();
+            let summaries = batch.consumed.iter().filter_map(|id| found.remove(id)).collect();
             list.batches.push(Batch { step, ..Batch::new(taker.map_or(job, |it| it.job), &submissions, summaries) });
         }
         Ok(list)

@@ -4,12 +4,8 @@ use super::Page;
 use crate::error::AdminError;
 use futures::future::join_all;
 use serde_json::{Value, json};
-use starling_api::types::rollouts::TrainingUse;
-use starling_api::units::shortened;
 use starling_core::runtime::blocking;
-use starling_gateway::Backend;
 use starling_protocol::rollout::{Rollout, read_rollout};
-use starling_protocol::timeline::fork_causes;
 use starling_protocol::wire::RolloutAnnouncement;
 use starling_protocol::wire::episodes::EpisodeSummary;
 use starling_protocol::{JobId, RolloutId};
@@ -64,26 +60,6 @@ impl Page {
         }
         let found = self.fetch(own.into_iter().collect()).await;
         Ok(found.into_iter().next().ok_or_else(missing)?.1)
-    }
-
-    /// The answer of `GET /rollouts/ID` for an episode that this node ran.
-    pub(super) async fn own_episode(&self, id: RolloutId) -> Result<Value, AdminError> {
-        let rollout = Rollout { message_log: Vec::new(), ..self.episode(id).await? };
-        let format = Backend::chat_format(&*self.node.backend, &rollout.model).await;
-        let messages = format.map(|format| format.transcript(&rollout.timelines, &rollout.turns)).unwrap_or_default();
-        let trained = self.node.core.trained(&rollout.model, vec![id]).await.ok().and_then(|found| found[0]);
-        let trained = trained.map(|version| TrainingUse {
-            version,
-            teaches: None,
-            advantages: None,
-            masked: false,
-            group: Vec::new(),
-        });
-        let causes = fork_causes(&rollout);
-        Ok(shortened(json!({
-            "id": id, "rollout": rollout, "fork_causes": causes, "messages": messages, "trained": trained, "judged": null,
-            "total_reward": rollout.reward.value(),
-        })))
     }
 
     /// What this node's work came to: its episodes that the mesh holds, how many of them trained, and sampled tokens.

@@ -257,6 +257,7 @@ async fn start(
         secrets: Arc::new(settings.secrets.clone()),
         engine: Arc::new(summary),
         job_progress: Arc::default(),
+        advantages: Arc::default(),
         submissions: Arc::default(),
         tokenizing: Arc::default(),
         core: core.clone(),

@@ -44,7 +44,7 @@ function view(view) {
               ? talk(view, id, timelines[chosen], r.turns)
               : empty("The agent made no call, or this node has no tokenizer of the model."),
           ),
-          timelines.length > 0 && section("Tokens", tokens(view, id, chosen, r.turns, use.moved)),
+          timelines.length > 0 && section("Tokens", tokens(view, id, chosen, r.turns, use.word)),
           r.cause ? section("Why the agent failed", h("pre", { tabindex: "0" }, r.cause)) : false,
           r.output ? section("The agent's last output", h("pre", { tabindex: "0" }, r.output)) : false,
         ]
@@ -89,24 +89,28 @@ function ending({ task, end, unscored, reward }) {
 }
 
 /**
- * What became of the episode, and whether its sampled tokens moved the model: `null` while that is open.
+ * What became of the episode, and the same in a few words for each of its sampled tokens.
  * @param {import("../parts.js").View} view @param {any} told
- * @returns {{ tone: import("../parts.js").Tone, text: string, moved: boolean | null }}
+ * @returns {{ tone: import("../parts.js").Tone, text: string, word: string }}
  */
 function trained(view, { rollout: r, trained }) {
-  if (r.purpose !== "train")
-    return { tone: "calm", text: "Nothing: it was an evaluation, which trains nothing.", moved: false };
+  const word = "trained nothing";
+  if (r.purpose !== "train") return { tone: "calm", text: "Nothing: it was an evaluation, which trains nothing.", word };
   const sampled = (r.timelines ?? []).flatMap((/** @type {any} */ t) => t.loss_mask).filter(Boolean).length;
   const tokens = r.timelines ? count(sampled, "sampled token") : "its sampled tokens";
-  if (!trained) return { tone: "calm", text: "Nothing so far: no step has trained on this episode yet.", moved: null };
+  if (!trained) return { tone: "calm", text: "Nothing so far: no step has trained on this episode yet.", word: "not trained on yet" };
   const step = fetched(view, stepsPath(r, trained.version))?.steps.find((/** @type {any} */ s) => s.version === trained.version);
   const which = step ? `step ${step.step} (${clock(step.at)})` : `the step to policy version v${version(trained.version)}`;
-  if (trained.masked) return { tone: "calm", text: `Nothing: ${which} included this episode, but it was masked out of the loss.`, moved: false };
+  if (trained.masked) return { tone: "calm", text: `Nothing: ${which} included this episode, but it was masked out of the loss.`, word };
   if (trained.teaches === false) {
     const text = `Nothing: ${which} included this episode, but all rewards of its group were equal, so there was nothing to learn.`;
-    return { tone: "calm", text, moved: false };
+    return { tone: "calm", text, word };
   }
-  return { tone: "good", text: `${sentence(tokens).slice(0, -1)} trained, in ${which}.`, moved: true };
+  if (trained.teaches === null) {
+    const text = `${which} included this episode, but this node cannot read the rest of its group, on which its advantage depends`;
+    return { tone: "calm", text: sentence(text), word: "in a step" };
+  }
+  return { tone: "good", text: `${sentence(tokens).slice(0, -1)} trained, in ${which}.`, word: "trained" };
 }
 
 /**
@@ -259,10 +263,9 @@ const STEPS = [-0.05, -0.35, -1.2, -3];
 
 /**
  * @param {import("../parts.js").View} view @param {string} id @param {number} timeline @param {any[]} turns
- * @param {boolean | null} moved whether the tokens that may train did
+ * @param {string} word what became of the tokens that may train
  */
-function tokens(view, id, timeline, turns, moved) {
-  const word = moved ? "trained" : moved === null ? "not trained on yet" : "trained nothing";
+function tokens(view, id, timeline, turns, word) {
   /** @type {{ list: any[], of: number, busy: boolean, failed?: string }} */
   const page = kept(view, `tokens ${timeline}`, () => ({ list: [], of: 1, busy: false }));
   const load = () => {

@@ -1,0 +1,48 @@
+// A judged job's rewards and advantages beside those of its export, on a server's page and on a client's.
+
+import { FACTS, browser, ensure, looks, run, show } from "./browser.mjs";
+
+const { links, steps, exported } = FACTS;
+
+const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
+/** Pages show three digits. */
+const near = (seen, expected) => ensure(Math.abs(Number(seen) - expected) <= 0.006 * Math.abs(expected) + 1e-4, seen, expected);
+const groupOf = (step, task) => exported.filter((row) => row.step === step && row.task_id === task);
+
+/** GRPO's advantage of an episode. */
+function advantage({ step, task_id, reward }) {
+  const rewards = groupOf(step, task_id).map((row) => row.reward);
+  const squares = rewards.reduce((sum, other) => sum + (other - mean(rewards)) ** 2, 0);
+  return (reward - mean(rewards)) / (Math.sqrt(squares / (rewards.length - 1)) + 1e-4);
+}
+
+const chromium = await browser();
+for (const [node, link] of Object.entries(links)) {
+  const { page, faults, context } = await chromium.open({ link });
+  await page.goto(link);
+  await page.locator("h1").waitFor();
+  /** Opens a group by its first episode, and gives each column's title, facts and row of the export. */
+  const columns = async (group) => {
+    await show(page, `group/${group[0].rollout}`);
+    await page.getByText(`${group.length} episodes of task`).waitFor();
+    const all = await page
+      .locator("article")
+      .evaluateAll((all) => all.map((it) => [it.querySelector("a").hash, it.children[0].textContent, it.children[1].textContent]));
+    return all.map(([hash, title, facts]) => ({ title, facts, row: group.find((row) => hash.endsWith(row.rollout)) }));
+  };
+  await run({
+    async [`${node}: each episode has its advantage, wherever its group is stored`]() {
+      for (const step of [1, steps]) {
+        for (const { facts, row } of await columns(groupOf(step, "mixed"))) near(facts.match(/^advantage (\S+),/)?.[1], advantage(row));
+      }
+      await looks(page, `judged-group-${node}`);
+      await show(page, `episode/${groupOf(1, "perfect")[0].rollout}`);
+      await page.getByText("all rewards of its group were equal").waitFor();
+    },
+    async [`${node}: no page has reported an error`]() {
+      ensure(!faults.length, faults);
+    },
+  });
+  await context.close();
+}
+await chromium.close();
