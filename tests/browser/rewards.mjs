@@ -1,8 +1,8 @@
 // A judged job's rewards and advantages beside those of its export, on a server's page and on a client's.
 
-import { FACTS, browser, ensure, looks, run, show } from "./browser.mjs";
+import { FACTS, browser, ensure, eventually, looks, run, show } from "./browser.mjs";
 
-const { links, steps, exported } = FACTS;
+const { links, job, steps, exported } = FACTS;
 
 const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
 /** Pages show three digits. */
@@ -30,6 +30,10 @@ for (const [node, link] of Object.entries(links)) {
       .evaluateAll((all) => all.map((it) => [it.querySelector("a").hash, it.children[0].textContent, it.children[1].textContent]));
     return all.map(([hash, title, facts]) => ({ title, facts, row: group.find((row) => hash.endsWith(row.rollout)) }));
   };
+  const rows = () =>
+    page.locator("tbody tr[aria-rowindex]").evaluateAll((all) =>
+      all.map((row) => ({ use: row.cells[0].textContent, task: row.querySelector("a").textContent, mean: row.cells[3].textContent })),
+    );
   await run({
     async [`${node}: each episode has its advantage, wherever its group is stored`]() {
       for (const step of [1, steps]) {
@@ -38,6 +42,20 @@ for (const [node, link] of Object.entries(links)) {
       await looks(page, `judged-group-${node}`);
       await show(page, `episode/${groupOf(1, "perfect")[0].rollout}`);
       await page.getByText("all rewards of its group were equal").waitFor();
+    },
+    async [`${node}: the list, a group and an episode have the rewards of the export`]() {
+      await show(page, `episodes/${job}`);
+      await eventually(async () => ensure((await rows()).length === exported.length / 4 + 1, await rows()));
+      for (const { use, task, mean: seen } of await rows()) {
+        if (use.startsWith("evaluation")) ensure(seen === "not measured", seen);
+        else near(seen, mean(groupOf(Number(use.split(" ")[1]), task).map((row) => row.reward)));
+      }
+      for (const task of ["mixed", "limited"]) {
+        const all = await columns(groupOf(2, task));
+        for (const { title, row } of all) near(title.replace("Reward ", ""), row.reward);
+        await show(page, `episode/${all[0].row.rollout}`);
+        near((await page.locator("h1").innerText()).match(/ended with reward (\S+)\.$/)?.[1], all[0].row.reward);
+      }
     },
     async [`${node}: no page has reported an error`]() {
       ensure(!faults.length, faults);

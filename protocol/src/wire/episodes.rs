@@ -84,6 +84,16 @@ impl StepBatch {
             (rollout.reward, rollout.unscored) = (spec.judging.reward(&rollout.reward, scores), false);
         }
     }
+
+    /// The reward with which one of its episodes trained, as one number; `None` if it had none.
+    #[must_use]
+    pub fn reward_of(&self, episode: &EpisodeSummary, spec: &JobSpec) -> Option<f32> {
+        if episode.reward.is_none() && (episode.end.is_limit() || episode.end.is_failure()) {
+            return Some(self.limit_reward(episode.group, &episode.task.set, &spec.episode));
+        }
+        let own = episode.reward.unwrap_or_default().into();
+        self.scores_of(episode.id).map(|scores| spec.judging.reward(&own, scores).value()).or(episode.reward)
+    }
 }
 
 /// What a list shows of an episode. It has none of the episode's texts.

@@ -149,6 +149,10 @@ pub struct TrainingUse {
     /// The rollouts of its group, if this node knows them.
     #[serde(default)]
     pub group: Vec<RolloutId>,
+    /// The reward that trained, as one number. It includes the judges' scores, or is the job's `limit_reward`. Null if
+    /// the episode had none, or if this node cannot read the step.
+    #[serde(default)]
+    pub reward: Option<f32>,
 }
 
 /// The judges' scores of a rollout.

@@ -34,8 +34,14 @@ pub(super) async fn use_of(
     if rollout.purpose != Purpose::Train {
         return (None, None);
     }
-    let unknown =
-        |version| TrainingUse { version, teaches: None, advantages: None, masked: rollout.masked, group: Vec::new() };
+    let unknown = |version| TrainingUse {
+        version,
+        teaches: None,
+        advantages: None,
+        masked: rollout.masked,
+        group: Vec::new(),
+        reward: None,
+    };
     let Some((batch, spec)) = step_of(&node.core, id, rollout).await else {
         let versions = node.core.trained(&rollout.model, vec![id]).await.ok();
         return (versions.and_then(|versions| versions[0]).map(unknown), None);
@@ -63,12 +69,15 @@ pub(super) async fn use_of(
         }
         cached.append(&mut computed);
     }
+    let mut trained = rollout.clone();
+    batch.set_reward(id, &mut trained, &spec);
     let used = TrainingUse {
+        version: batch.version,
         teaches: known.as_ref().map(Option::is_some),
         advantages: known.map(|advantages| advantages.unwrap_or_else(|| vec![0.0])),
         masked: spec.episode.masks(rollout),
         group: group.to_vec(),
-        ..unknown(batch.version)
+        reward: trained.score(),
     };
     (Some(used), judged)
 }

@@ -11,6 +11,7 @@ use starling_protocol::collection::CALLERS_SET;
 use starling_protocol::job::JobSpec;
 use starling_protocol::status::JobStatus;
 use starling_protocol::wire::episodes::{EpisodeSummary, StepBatch};
+use starling_protocol::wire::history::RunDetails;
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId};
 
 /// The most episodes in a page of those that no step has used: 1,024 × about 300 bytes.
@@ -63,6 +64,7 @@ impl Batch {
 
 #[derive(Debug, Serialize)]
 struct Episode {
+    /// Its reward is the one that trained, except in a list of this node's own episodes.
     #[serde(flatten)]
     summary: EpisodeSummary,
     /// Equal for the episodes of a batch that are compared. It is a text, as JavaScript would round a group's number.
@@ -90,6 +92,8 @@ impl Episode {
 struct Submission {
     job: JobId,
     group_size: u32,
+    /// `None` on a node that may not read it.
+    spec: Option<JobSpec>,
     first_step: u64,
     last_step: u64,
 }
@@ -112,8 +116,8 @@ impl Page {
             return self.own_list(&model, job).await;
         }
         let run = core.run(&model, job, Recency::Any).await.map_err(AdminError::failed)?;
-        let run = run.ok_or_else(|| unreported(&model, job))?.status;
-        let submissions = self.submissions(&model, &run).await.ok_or_else(|| unreported(&model, job))?;
+        let RunDetails { status, spec, .. } = run.ok_or_else(|| unreported(&model, job))?;
+        let submissions = self.submissions(&model, &status, Some(spec)).await.ok_or_else(|| unreported(&model, job))?;
         let mut holders = core.invited().holders();
         holders.retain(|holder| core.invited().has_for(&model, *holder));
         let mut answering = holders.clone();
@@ -135,18 +139,28 @@ impl Page {
         for (back, batch) in (0..).zip(batches) {
             let step = step.map(|newest| newest.saturating_sub(back));
             let taker = step.and_then(|step| submissions.iter().rfind(|submission| submission.first_step < step));
-            let summaries = batch.consumed.iter().filter_map(|id| found.remove(id)).collect();
-            list.batches.push(Batch { step, ..Batch::new(taker.map_or(job, |it| it.job), &submissions, summaries) });
+            let job = taker.map_or(job, |it| it.job);
+            let mut summaries: Vec<_> = batch.consumed.iter().filter_map(|id| found.remove(id)).collect();
+            if let Some(spec) = submissions.iter().find(|it| it.job == job).and_then(|it| it.spec.as_ref()) {
+                for summary in &mut summaries {
+                    summary.reward = match step {
+                        Some(_) => batch.reward_of(summary, spec),
+                        // Only a step records the judges' scores, and the agent's own reward is just a part of the job's.
+                        None => summary.reward.filter(|_| spec.judging.judges.is_empty()),
+                    };
+                }
+            }
+            list.batches.push(Batch { step, ..Batch::new(job, &submissions, summaries) });
         }
         Ok(list)
     }
 
-    /// `None` if the job was resumed, and no member of its model's group tells this node how.
-    async fn submissions(&self, model: &ModelName, run: &JobStatus) -> Option<Vec<Submission>> {
+    /// `None` if the job was resumed, and no member of its model's group tells this node how. `spec` is its newest.
+    async fn submissions(&self, model: &ModelName, run: &JobStatus, spec: Option<JobSpec>) -> Option<Vec<Submission>> {
         if let [job] = run.jobs[..] {
             let evaluated = run.origin.as_ref().filter(|_| run.of == 0).map(|origin| origin.step);
             let first_step = evaluated.unwrap_or(run.first_step);
-            return Some(vec![Submission { job, group_size: run.group_size, first_step, last_step: run.steps }]);
+            return Some(vec![Submission { job, group_size: run.group_size, spec, first_step, last_step: run.steps }]);
         }
         let specs = join_all(run.jobs.iter().map(|job| self.node.core.job(model, *job))).await;
         let specs: Vec<JobSpec> = specs.into_iter().collect::<Option<_>>()?;
@@ -154,6 +168,7 @@ impl Page {
         let all = run.jobs.iter().zip(&specs).zip(last_steps).map(|((job, spec), last_step)| Submission {
             job: *job,
             group_size: spec.group_size,
+            spec: Some(spec.clone()),
             first_step: spec.steps_before(),
             last_step,
         });
@@ -164,7 +179,7 @@ impl Page {
         let core = &self.node.core;
         let jobs = core.status_at_group(model).await.map_err(AdminError::failed)?.jobs;
         let run = jobs.into_iter().find(|run| run.jobs.contains(&job)).ok_or_else(|| unreported(model, job))?;
-        let submissions = self.submissions(model, &run).await.unwrap_or_default();
+        let submissions = self.submissions(model, &run, None).await.unwrap_or_default();
         let own = self.own_episodes(run.jobs).await?;
         let ids = own.iter().map(|(_, episode)| episode.id).collect();
         let versions = core.trained(model, ids).await.map_err(AdminError::failed)?;

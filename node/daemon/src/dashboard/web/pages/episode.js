@@ -27,7 +27,7 @@ function view(view) {
   return [
     headline({
       tone: "calm",
-      text: ending(r),
+      text: ending(told),
       why: `${count(r.turns.length, "call")} to ${r.model}, ${took(r.ended - r.started)}, ${clock(r.started)}`,
     }),
     truncation(r.turns),
@@ -80,12 +80,22 @@ function advantages(values) {
   return h("p", { key: "advantage" }, `${name}: ${signed}.`, h("span", { class: "soft" }, meaning));
 }
 
-/** How an episode ended, as a sentence. @param {any} rollout */
-function ending({ task, end, unscored, reward }) {
-  const isAtLimit = ["max_turns", "max_tokens", "context"].includes(end);
-  const missing = isAtLimit ? "with the job's limit_reward" : "without a score";
+/** How an episode ended, as a sentence. @param {any} details */
+function ending(details) {
+  const { task, end } = details.rollout;
+  const { reward, isAgents } = rewardOf(details);
   const cause = ENDS[end] ? `${ENDS[end]}, and ` : "";
-  return `${task.id} ${cause}ended ${unscored ? missing : `with reward ${figure(reward)}`}.`;
+  const result = reward === null ? "without a reward" : `with reward ${figure(reward)}`;
+  return `${task.id} ${cause}ended ${result}${isAgents ? " from its agent" : ""}.`;
+}
+
+/**
+ * The reward that trained, or else the agent's, which judges and the job's `limit_reward` may replace.
+ * @param {any} details @returns {{ reward: number | null, isAgents: boolean }}
+ */
+export function rewardOf({ rollout, trained, total_reward }) {
+  const reward = trained?.reward ?? null;
+  return { reward: reward ?? (rollout.unscored ? null : total_reward), isAgents: reward === null };
 }
 
 /**
@@ -144,8 +154,9 @@ function about(view, { id, rollout: r, judged }) {
         ? Object.entries(judged.scores)
             .map(([name, score]) => `${name} ${figure(/** @type {number} */ (score))}`)
             .join(", ")
-        : "none scored it",
+        : "no scores are recorded",
     ],
+    ["Agent's reward", judged ? (r.unscored ? "none" : JSON.stringify(r.reward)) : false],
     [
       "Metrics",
       Object.entries(r.metrics ?? {})

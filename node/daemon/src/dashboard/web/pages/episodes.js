@@ -83,7 +83,8 @@ function view(view) {
       { class: "soft", key: "legend" },
       `A task's link shows its group side by side. ` +
         `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest. ` +
-        `${UNSCORED} got no reward from its agent, and is left out of this page's means. Grey ones do not match the filters.`,
+        `${UNSCORED} has no reward, and is left out of this page's means; in a job with judges, only episodes that trained have one. ` +
+        "Grey ones do not match the filters.",
     ),
   ];
 }
@@ -141,7 +142,7 @@ function summary({ busy, groups, read, isComplete }) {
 function gaps({ failed, own, missing, unreachable, unknownSteps }) {
   return [
     failed && sentence(`the search has stopped: ${failed}`),
-    own && "No server lists the job's episodes for this node, so these are only some of those that it ran.",
+    own && "No server lists the job's episodes for this node, so these are only some of those that it ran, with their agents' rewards.",
     missing && `No responding node stores ${count(missing, "further episode")}. Nodes delete the oldest episodes when their history quota is full.`,
     unreachable.size && `These nodes did not respond: ${[...unreachable].map(short).join(", ")}.`,
     unknownSteps && `No responding node has a record of ${count(unknownSteps, "step")}.`,
@@ -210,7 +211,7 @@ function rows(view, job, { groups, ranges }) {
   const dot = (/** @type {any} */ r) => {
     const [low, high] = ranges.get(r.task.set) ?? [0, 1];
     const share = high > low ? (r.reward - low) / (high - low) : r.reward > 0 ? 1 : 0;
-    const reward = r.reward === null ? "no reward from its agent" : `reward ${figure(r.reward)}`;
+    const reward = r.reward === null ? "no reward" : `reward ${figure(r.reward)}`;
     const errors = r.tool_failures && count(r.tool_failures, "tool error");
     const said = [reward, ENDS[r.end], errors, count(r.turns, "turn"), r.agent, clock(r.started)].filter(Boolean).join(", ");
     return h(

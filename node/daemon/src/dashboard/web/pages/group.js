@@ -6,7 +6,7 @@ import { count, figure } from "../format.js";
 import { empty, headline, kept, section } from "../parts.js";
 import { get } from "../session.js";
 import { taskOf } from "../tasks.js";
-import { talk, task } from "./episode.js";
+import { rewardOf, talk, task } from "./episode.js";
 import { choose, episodeFilters, isChosen, matches } from "./episode_filters.js";
 
 export const group = { title: "Group", paths: () => ["jobs"], view };
@@ -22,8 +22,8 @@ function view(view) {
     return [headline({ tone: busy ? "calm" : "look", text: "Group", why })];
   }
   const first = episodes[0].details.rollout;
-  const shown = episodes.filter((episode) => matches(view, episode) && isChosen(view, "reward", rewardOf(episode)));
-  const rewards = [...new Set(episodes.map(rewardOf))];
+  const shown = episodes.filter((episode) => matches(view, episode) && isChosen(view, "reward", rewardText(episode)));
+  const rewards = [...new Set(episodes.map(rewardText))];
   const missing = errors.length ? ` ${count(errors.length, "more episode")} could not be read: ${errors[0]}` : "";
   return [
     headline({
@@ -53,7 +53,7 @@ function load(view) {
         const details = await get(`data/rollouts/${encodeURIComponent(id)}`);
         for (const other of details.trained?.group ?? []) ids.add(other);
         group.episodes.push(summary(details));
-        group.episodes.sort((a, b) => Number(a.unscored) - Number(b.unscored) || b.reward - a.reward);
+        group.episodes.sort((a, b) => Number(a.reward === null) - Number(b.reward === null) || b.reward - a.reward);
       } catch (error) {
         group.errors.push(sentence(/** @type {Error} */ (error).message));
       }
@@ -67,13 +67,13 @@ function load(view) {
 
 /** @param {any} details */
 function summary(details) {
-  const { unscored, end, metrics } = details.rollout;
-  return { details, reward: details.total_reward, unscored: unscored && !details.judged, end, tool_failures: metrics["tools/failures"] };
+  const { end, metrics } = details.rollout;
+  return { details, ...rewardOf(details), end, tool_failures: metrics["tools/failures"] };
 }
 
 /** @param {any} episode */
-function rewardOf(episode) {
-  return episode.unscored ? "none" : figure(episode.reward);
+function rewardText(episode) {
+  return episode.reward === null ? "none" : figure(episode.reward);
 }
 
 /** @param {import("../parts.js").View} view @param {any} episode */
@@ -89,7 +89,7 @@ function column(view, episode) {
   /** @type {any[]} */
   const conversation = messages?.[messages.length - 1] ?? [];
   const promptLength = Math.max(0, conversation.findIndex((message) => message.turn !== null));
-  const title = episode.unscored ? "No reward from its agent" : `Reward ${rewardOf(episode)}`;
+  const title = `${episode.reward === null ? "No reward" : `Reward ${rewardText(episode)}`}${episode.isAgents ? " from its agent" : ""}`;
   return h(
     "article",
     { key: id },
