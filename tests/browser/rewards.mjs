@@ -57,6 +57,17 @@ for (const [node, link] of Object.entries(links)) {
         near((await page.locator("h1").innerText()).match(/ended with reward (\S+)\.$/)?.[1], all[0].row.reward);
       }
     },
+    async [`${node}: the lowest and the highest reward are those of the set`]() {
+      await show(page, `episodes/${job}`);
+      await page.getByText("(rows: -1 to -0.25)").waitFor();
+      const kinds = { "all at the lowest": ["failed"], "all at the highest": ["perfect"], "all equal": ["failed", "limited", "middling", "perfect"] };
+      for (const [kind, tasks] of Object.entries(kinds)) {
+        await page.getByRole("combobox", { name: "Rewards" }).selectOption(kind);
+        const expected = tasks.flatMap((task) => Array(steps).fill(task)).join();
+        await eventually(async () => ensure((await rows()).map((row) => row.task).sort().join() === expected, kind, await rows()));
+      }
+      await looks(page, `judged-episodes-${node}`);
+    },
     async [`${node}: no page has reported an error`]() {
       ensure(!faults.length, faults);
     },

@@ -15,6 +15,8 @@ const STEPS_MAX = 64;
  *   evaluated: number | null, size: number | null, list: any[], low: number, high: number, mean: number, started: number,
  * }} Group
  * @typedef {{ newest: number, oldest: number, untrained: boolean }} Scope  the steps to read, and whether the rest follows
+ * @typedef {Map<string, [number, number]>} Ranges  the lowest and the highest reward of each task set, as far as it was read
+ * @typedef {{ ranges: Ranges, matches: (group: Group) => boolean, usesRanges: boolean }} Filter
  */
 
 export class Search {
@@ -27,22 +29,20 @@ export class Search {
   unknownSteps = 0;
   /** @type {Set<string>} */
   unreachable = new Set();
-  /** The lowest and the highest reward of each task set, also of groups that do not match. @type {Map<string, [number, number]>} */
-  ranges = new Map();
   /** @type {string | undefined} */
   failed;
   own = false;
   busy = false;
   cancelled = false;
 
-  /** @param {any} job @param {Scope} scope @param {(group: Group) => boolean} matches @param {() => void} changed */
-  constructor(job, scope, matches, changed) {
+  /** @param {any} job @param {Scope} scope @param {Filter} filter @param {() => void} changed */
+  constructor(job, scope, filter, changed) {
     this.path = `data/episodes?${new URLSearchParams({ model: job.model })}`;
     /** @type {string[]} */
     this.submissions = [...job.submissions];
     /** What is left to read. */
     this.left = { ...scope };
-    this.matches = matches;
+    this.filter = filter;
     this.changed = changed;
     this.address = location.hash;
   }
@@ -55,14 +55,20 @@ export class Search {
     return !this.cancelled && this.address === location.hash;
   }
 
+  /** While a set has shown only one reward, its groups are at the lowest and at the highest, and older steps may decide. */
+  get #certain() {
+    const { ranges, usesRanges } = this.filter;
+    return this.groups.filter((group) => !usesRanges || new Set(ranges.get(group.task.set)).size > 1).length;
+  }
+
   /** Goes on until it has found further groups, or has read everything. */
   async more() {
-    const wanted = this.groups.length + GROUPS_AT_ONCE;
+    const wanted = this.#certain + GROUPS_AT_ONCE;
     this.busy = true;
     this.failed = undefined;
     try {
       // The first step comes alone, so that it appears soon even if its episodes are long.
-      for (let count = 1; this.#isWanted && !this.isComplete && this.groups.length < wanted; count *= 4) {
+      for (let count = 1; this.#isWanted && !this.isComplete && this.#certain < wanted; count *= 4) {
         const steps = Math.min(count, STEPS_MAX, this.left.newest - this.left.oldest + 1);
         await (steps > 0 ? this.#readSteps(steps) : this.#readUntrained());
       }
@@ -111,11 +117,14 @@ export class Search {
 
   /** @param {any[]} batches */
   #add(batches) {
-    for (const group of grouped(batches)) {
-      const [low, high] = this.ranges.get(group.task.set) ?? [Infinity, -Infinity];
-      this.ranges.set(group.task.set, [Math.min(low, group.low), Math.max(high, group.high)]);
-      if (this.matches(group)) this.groups.push(group);
+    const { ranges, matches } = this.filter;
+    const groups = grouped(batches);
+    for (const group of groups.filter((group) => group.low <= group.high)) {
+      const [low, high] = ranges.get(group.task.set) ?? [Infinity, -Infinity];
+      ranges.set(group.task.set, [Math.min(low, group.low), Math.max(high, group.high)]);
     }
+    // A group that was at the end of a range may be inside it now.
+    this.groups = this.groups.concat(groups).filter(matches);
   }
 }
 

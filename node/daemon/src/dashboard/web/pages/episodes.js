@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { ENDS, evaluatedWhen, sentence } from "../facts.js";
 import { clock, count, figure, short, version } from "../format.js";
-import { empty, headline, section, sign } from "../parts.js";
+import { empty, headline, kept, section, sign } from "../parts.js";
 import { hasSteps } from "../runs.js";
 import { table } from "../table.js";
 import { preview, taskOf } from "../tasks.js";
@@ -14,6 +14,7 @@ import { spec } from "./settings.js";
 /**
  * @typedef {import("../parts.js").View} View
  * @typedef {import("./episode_search.js").Group} Group
+ * @typedef {import("./episode_search.js").Ranges} Ranges
  */
 
 export const episodes = { title: "Episodes", paths: () => ["jobs"], view };
@@ -21,7 +22,7 @@ export const episodes = { title: "Episodes", paths: () => ["jobs"], view };
 /** The more a circle is filled, the better the reward, from the set's lowest to its highest. */
 const FILLS = ["○", "◔", "◑", "◕", "●"];
 const UNSCORED = "◌";
-const KINDS = { mixed: "rewards differ", low: "all at the lowest", high: "all at the highest", unscored: "none" };
+const KINDS = { mixed: "rewards differ", equal: "all equal", low: "all at the lowest", high: "all at the highest", unscored: "none" };
 const TRAINED = "training";
 const NOT_TRAINED = "not trained";
 /** The names of the menus in the view's state. */
@@ -82,7 +83,7 @@ function view(view) {
       "p",
       { class: "soft", key: "legend" },
       `A task's link shows its group side by side. ` +
-        `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest. ` +
+        `Each circle is an episode: ${FILLS[0]} has the set's lowest reward, ${FILLS[4]} its highest${extremes(search)}. ` +
         `${UNSCORED} has no reward, and is left out of this page's means; in a job with judges, only episodes that trained have one. ` +
         "Grey ones do not match the filters.",
     ),
@@ -112,7 +113,10 @@ function currentSearch(view, job) {
   const progress = progressOf(job);
   if (isChanged || (state.follows && state.progress !== progress && !state.newest.busy)) {
     if (state.newest) state.newest.cancelled = true;
-    const search = new Search(job, scope(view, job), (group) => fits(view, group), view.redraw);
+    // The search of a single step needs the rewards that earlier searches have seen.
+    const ranges = kept(view, `ranges ${job.job}`, () => /** @type {Ranges} */ (new Map()));
+    const usesRanges = [KINDS.low, KINDS.high].includes(state.kind);
+    const search = new Search(job, scope(view, job), { ranges, usesRanges, matches: (group) => fits(view, group, ranges) }, view.redraw);
     Object.assign(state, { choices, progress, newest: search, follows: !values.some(Boolean) });
     if (isChanged) state.shown = search;
     // After a step, the former rows stay until the new ones are complete.
@@ -136,6 +140,12 @@ function summary({ busy, groups, read, isComplete }) {
   const found = `Found ${count(groups.length, "group")} among ${isComplete ? "" : "the newest "}${count(read, "episode")}.`;
   const mixed = groups.filter((group) => group.low < group.high).length;
   return groups.length ? `${found} The rewards differ in ${mixed}.` : found;
+}
+
+/** @param {Search} search */
+function extremes({ filter: { ranges } }) {
+  const all = [...ranges].map(([set, [low, high]]) => `${set}: ${figure(low)} to ${figure(high)}`);
+  return all.length ? `, among the episodes read so far (${all.join("; ")})` : "";
 }
 
 /** What the list lacks, and why. @param {Search} search @returns {string[]} */
@@ -194,23 +204,28 @@ function isMatch(view, episode) {
   return `${episode.task.id} ${episode.agent}`.toLowerCase().includes(text) && matches(view, episode);
 }
 
-/** @param {View} view @param {Group} group */
-function fits(view, group) {
-  const level = group.high > 0 ? "high" : "low";
-  const kind = group.low < group.high ? "mixed" : group.low === group.high ? level : "unscored";
+/** The entries of the menu of rewards that describe a group. @param {Group} group @param {Ranges} ranges */
+function kindsOf({ low, high, task }, ranges) {
+  if (low !== high) return [low < high ? KINDS.mixed : KINDS.unscored];
+  const [lowest, highest] = ranges.get(task.set) ?? [];
+  return [KINDS.equal, low === lowest && KINDS.low, high === highest && KINDS.high].flatMap((kind) => kind || []);
+}
+
+/** @param {View} view @param {Group} group @param {Ranges} ranges */
+function fits(view, group, ranges) {
   return (
     isChosen(view, "use", useOf(group)) &&
     isChosen(view, "set", group.task.set) &&
-    isChosen(view, "kind", KINDS[kind]) &&
+    kindsOf(group, ranges).some((kind) => isChosen(view, "kind", kind)) &&
     group.list.some((episode) => isMatch(view, episode))
   );
 }
 
 /** @param {View} view @param {any} job @param {Search} search */
-function rows(view, job, { groups, ranges }) {
+function rows(view, job, { groups, filter: { ranges } }) {
   const dot = (/** @type {any} */ r) => {
     const [low, high] = ranges.get(r.task.set) ?? [0, 1];
-    const share = high > low ? (r.reward - low) / (high - low) : r.reward > 0 ? 1 : 0;
+    const share = high > low ? (r.reward - low) / (high - low) : 0.5;
     const reward = r.reward === null ? "no reward" : `reward ${figure(r.reward)}`;
     const errors = r.tool_failures && count(r.tool_failures, "tool error");
     const said = [reward, ENDS[r.end], errors, count(r.turns, "turn"), r.agent, clock(r.started)].filter(Boolean).join(", ");
