@@ -2,7 +2,7 @@
 
 import { FACTS, browser, ensure, eventually, looks, run, show } from "./browser.mjs";
 
-const { links, job, steps, exported } = FACTS;
+const { links, model, job, steps, exported } = FACTS;
 
 const mean = (values) => values.reduce((sum, value) => sum + value, 0) / values.length;
 /** Pages show three digits. */
@@ -67,6 +67,21 @@ for (const [node, link] of Object.entries(links)) {
         await eventually(async () => ensure((await rows()).map((row) => row.task).sort().join() === expected, kind, await rows()));
       }
       await looks(page, `judged-episodes-${node}`);
+    },
+    async [`${node}: pointing at a step of the chart gives that step's reward`]() {
+      await show(page, `job/${model}/${job}`);
+      const chart = page.getByRole("img", { name: new RegExp(`^Reward in training, ${steps} points`) });
+      const area = chart.locator(".u-over");
+      const { width } = await area.boundingBox();
+      for (let step = 1; step <= steps; step++) {
+        await area.hover({ position: { x: 2 + ((width - 4) * (step - 1)) / (steps - 1), y: 20 } });
+        await eventually(async () => {
+          const [at, ...values] = await chart.locator(".u-value").allTextContents();
+          ensure(at === String(step), at, step);
+          near(values.at(-1).split(" ")[0], mean(exported.filter((row) => row.step === step).map((row) => row.reward)));
+        });
+      }
+      await looks(page, `judged-job-${node}`);
     },
     async [`${node}: no page has reported an error`]() {
       ensure(!faults.length, faults);

@@ -5,7 +5,8 @@ import { figure } from "./format.js";
 import { BASE } from "./session.js";
 
 /**
- * @typedef {{ label: string, values: (number | null)[], dots?: boolean, low?: (number | null)[], high?: (number | null)[] }} Curve
+ * @typedef {(number | null)[]} Values
+ * @typedef {{ label: string, values: Values, exact?: Values, dots?: boolean, low?: Values, high?: Values }} Curve  `exact` has each step's own value, if `values` are moving means
  * @typedef {{ name: string, x: number[], curves: Curve[], height?: number, min?: number, max?: number }} Drawing
  */
 
@@ -60,7 +61,7 @@ function create(element) {
   const draw = async () => {
     await load();
     plot?.destroy();
-    plot = shown && new /** @type {any} */ (globalThis).uPlot(options(shown, element), data(shown), element);
+    plot = shown && new /** @type {any} */ (globalThis).uPlot(options(shown, element, () => shown), data(shown), element);
   };
   const shape = (/** @type {Drawing | null} */ drawing) => drawing?.curves.map((curve) => curve.label).join("\n");
   element.addEventListener("draw", (event) => {
@@ -97,22 +98,30 @@ function data({ x, curves }) {
 }
 
 /**
- * The value under the cursor; without a cursor the newest.
- * @param {any} plot @param {number | null} value @param {number} series @param {number | null} at
+ * A series' value under the cursor; without a cursor its newest.
+ * @param {() => Values | undefined} exact
+ * @returns {(plot: any, value: unknown, series: number, at: number | null) => string}
  */
-function newest(plot, value, series, at) {
-  const last = at === null ? plot.data[series].findLast((/** @type {number | null} */ v) => v !== null) : value;
-  return last === null || last === undefined ? "–" : figure(last);
+function legend(exact) {
+  return (plot, _value, series, at) => {
+    /** @type {Values} */
+    const values = plot.data[series];
+    const index = at ?? values.findLastIndex((value) => value !== null);
+    const drawn = values[index] ?? null;
+    if (drawn === null) return "–";
+    const own = figure(exact()?.[index] ?? drawn);
+    return own === figure(drawn) ? own : `${own} (moving mean ${figure(drawn)})`;
+  };
 }
 
-/** @param {Drawing} drawing @param {HTMLElement} element */
-function options({ curves, height, min, max }, element) {
+/** @param {Drawing} drawing @param {HTMLElement} element @param {() => Drawing | null} current the drawing with the newest data */
+function options({ curves, height }, element, current) {
   const style = getComputedStyle(element);
   const colour = (/** @type {string} */ name) => style.getPropertyValue(`--${name}`).trim();
   const font = `12px ${style.fontFamily}`;
   const axis = { stroke: colour("soft"), font, grid: { stroke: colour("line"), width: 1 }, ticks: { show: false } };
   /** @type {any[]} */
-  const series = [{ label: "Step", value: newest }];
+  const series = [{ label: "Step", value: legend(() => undefined) }];
   /** @type {any[]} */
   const bands = [];
   curves.forEach((curve, i) => {
@@ -129,10 +138,11 @@ function options({ curves, height, min, max }, element) {
       dash: DASHES[i % DASHES.length],
       spanGaps: true,
       points: { show: !!curve.dots, size: 9, fill: stroke, stroke },
-      value: newest,
+      value: legend(() => current()?.curves[i]?.exact),
     });
   });
   const range = (/** @type {any} */ _plot, /** @type {number} */ low, /** @type {number} */ high) => {
+    const { min, max } = current() ?? {};
     const from = Math.min(min ?? low, low ?? 0);
     const to = Math.max(max ?? high, high ?? 1);
     const room = (to - from) * 0.05 || Math.abs(to) * 0.1 || 1;

@@ -309,7 +309,7 @@ function means(run) {
       "figure",
       { key: title },
       h("figcaption", null, h("strong", null, title)),
-      chart({ name: title, x, height: 130, curves: [{ label: title, values }] }),
+      chart({ name: title, x, height: 130, curves: [{ label: "Mean", values }] }),
     ),
   );
   return all.size > 0 && section("What do the episodes report?", h("div", { class: "small-charts" }, figures));

@@ -43,7 +43,7 @@ function curve({ job, steps }, measure, len, around) {
     return near.length < NEAR_MIN ? { mean: value, half: 0 } : mean(near);
   });
   const edge = (/** @type {number} */ side) => points.map((point) => point && point.mean + side * point.half);
-  return { values: edge(0), low: edge(-1), high: edge(1) };
+  return { values: edge(0), exact: values, low: edge(-1), high: edge(1) };
 }
 
 /**
@@ -52,7 +52,10 @@ function curve({ job, steps }, measure, len, around) {
  */
 function curvesByJob(all, measure, len, around) {
   const jobs = all.map((segment) => segment.job);
-  const curves = all.map((segment) => ({ label: jobLabel(segment.job, jobs), values: curve(segment, measure, len, around).values }));
+  const curves = all.map((segment) => {
+    const { values, exact } = curve(segment, measure, len, around);
+    return { label: jobLabel(segment.job, jobs), values, exact };
+  });
   jobs.forEach(({ resumes, first_step: first }, i) => {
     const parent = curves[jobs.findIndex((job) => job.submissions.includes(resumes?.job))];
     if (parent && first > 0 && first <= len) curves[i].values[first - 1] = parent.values[first - 1];
@@ -74,7 +77,9 @@ export function rewards(view, chosen) {
   }
   /** @type {(set: string) => Measure} */
   const reward = (set) => (metrics) => metrics.reward?.[set];
-  const frame = { name: "Reward in training", x, height: 280, min: 0, max: 1 };
+  const means = all.flatMap(({ steps }) => steps.flatMap((step) => Object.values(step.metrics?.reward ?? {})));
+  const scale = means.every((mean) => mean >= 0 && mean <= 1) ? { min: 0, max: 1 } : {};
+  const frame = { name: "Reward in training", x, height: 280, ...scale };
   const isAlone = all.length === 1;
   // In a short run, a wide mean would hide where its forks part.
   const around = isAlone ? AROUND : Math.min(AROUND, Math.floor(len / STEPS_PER_NEIGHBOUR));
@@ -87,7 +92,7 @@ export function rewards(view, chosen) {
     isAlone
       ? chart({ ...frame, curves: sets.map((set) => ({ label: set, ...curve(all[0], reward(set), len, around) })) })
       : sets.map((set) => titled({ ...frame, name: `${frame.name}: ${set}`, curves: curvesByJob(all, reward(set), len, around) })),
-    h("p", { class: "soft", key: "legend" }, `${points} Drag to zoom, double-click to see all.`),
+    h("p", { class: "soft", key: "legend" }, `${points} Point at a step for its own reward. Drag to zoom, double-click to see all.`),
   ];
 }
 
