@@ -8,7 +8,7 @@ use starling_protocol::ledger::{Bottleneck, Ledger, TrainingBatch};
 use starling_protocol::rollout::{Receipt, Rollout};
 use starling_protocol::roster::{Level, Strangers};
 use starling_protocol::volunteers::{Contribution, ExcludedCalls, Fault, TokenCheck, VolunteerStatus, Volunteers};
-use starling_protocol::{Lineage, NodeId, PolicyVersion};
+use starling_protocol::{JobId, Lineage, NodeId, PolicyVersion};
 use starling_storage::{StoreError, steps};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
@@ -72,7 +72,7 @@ impl Leader {
         volunteers.iter().filter_map(|node| Some((*node, name(*node)?))).collect()
     }
 
-    /// Takes the list of the former leader over, and adds up the job's steps so far.
+    /// Takes the list of the former leader over, and adds up the job's steps so far, with those before its resumes.
     pub(super) async fn begin_with_volunteers(&self, state: &ModelState, job: &JobState) -> Result<(), TermError> {
         *self.excluded_calls.lock() = ExcludedCalls::default();
         if job.spec.strangers != Strangers::Checked {
@@ -80,13 +80,15 @@ impl Leader {
             return Ok(());
         }
         let services = &self.context.services;
-        let (store, model, id) = (services.store.clone(), self.model.clone(), job.job);
-        let (mut version, newest) = (state.lineage.back(state.version, job.steps), state.version);
+        let (store, model, newest) = (services.store.clone(), self.model.clone(), state.version);
+        let run = state.run(job.job);
+        let ids: BTreeSet<JobId> = run.iter().flat_map(|run| run.jobs()).map(|job| job.job).collect();
+        let mut version = run.and_then(|run| run.version_of(run.first_step())).unwrap_or(newest);
         let read = move || -> Result<_, StoreError> {
             let mut sums = BTreeMap::<NodeId, Contribution>::new();
             while let Some(step) = steps::first_from(&*store, &model, version)? {
                 version = PolicyVersion(step.version.0 + 1);
-                for (node, tokens) in step.metrics.volunteers.into_iter().filter(|_| step.job == id) {
+                for (node, tokens) in step.metrics.volunteers.into_iter().filter(|_| ids.contains(&step.job)) {
                     *sums.entry(node).or_default() += tokens;
                 }
             }

@@ -192,8 +192,16 @@ async fn run_term(
     leader.context.services.groups.linearizable_barrier(&leader.model).await?;
     leader.context.services.groups.upgrade_model(&leader.model, term).await?;
     let mut states = leader.context.services.groups.state(&leader.model).ok_or(TermError::GroupClosed)?;
+    let mut counted = None;
     loop {
         let state = states.borrow_and_update().clone();
+        // Also while no job trains, or the status would keep the volunteers of this node's former term.
+        let latest = state.running_job().or_else(|| state.jobs.iter().rfind(|job| job.has_begun()));
+        if let Some(job) = latest
+            && counted.replace(job.job) != Some(job.job)
+        {
+            leader.begin_with_volunteers(&state, job).await?;
+        }
         let wait = match state.running_job() {
             Some(job) => match Box::pin(run_job(leader, term, &state, job, intake)).await {
                 Ok(Some(why)) => why,
@@ -338,7 +346,6 @@ impl<'a> JobRun<'a> {
         let limits = ModelShape::from_json(&config)
             .map(|ModelShape { vocab_size, context_len, .. }| ModelLimits { vocab_size, context_len })
             .unwrap_or_default();
-        leader.begin_with_volunteers(state, &job).await?;
         leader.read_costs(state, job.job).await?;
         leader.clear_stored_settled().await?;
         let ledger = Ledger::new(job.clone(), term, state.version, tasks).within(limits);

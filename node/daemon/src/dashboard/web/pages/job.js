@@ -112,7 +112,7 @@ function view(view) {
       led?.ledger?.single_replica &&
       h("p", { key: "replica", class: "soft" }, "Only the leader stores a replica of the newest weights."),
     servers(view, own),
-    led?.volunteers?.length > 0 && (current ?? led.jobs.at(-1))?.job === job.job && volunteers(view, led.volunteers),
+    volunteers(view, own, ((current ?? led?.jobs?.at(-1))?.job === job.job && led.volunteers) || []),
     run.length > 1 && section("Is training stable?", h("div", { class: "small-charts" }, health(run))),
     run.length > 1 && means(run),
     !job.dropped && job.kept.length > 0 && section("What does it keep?", keptVersions(job)),

@@ -61,9 +61,26 @@ export function credit(view, jobs) {
   );
 }
 
-/** A job's volunteers, as its leader reports them. @param {import("../parts.js").View} view @param {any[]} all */
-export function volunteers(view, all) {
-  const name = (/** @type {any} */ row) => view.told("status")?.names[row.node] ?? "";
+/**
+ * A job's volunteers. Its steps have their tokens, also after the job and where its leader lacks the early ones.
+ * @param {import("../parts.js").View} view @param {any[]} steps @param {any[]} reported by the leader, if this is its latest job
+ */
+export function volunteers(view, steps, reported) {
+  /** @type {Map<string, any>} */
+  const all = new Map();
+  for (const { metrics } of steps) {
+    for (const [node, more] of Object.entries(metrics?.volunteers ?? {})) {
+      const row = all.get(node) ?? { node, state: "–", tokens: { given: 0, trained: 0, refused: 0 } };
+      for (const kind of Object.keys(row.tokens)) row.tokens[kind] += more[kind];
+      all.set(node, { ...row, name: metrics.volunteer_names?.[node] ?? row.name });
+    }
+  }
+  for (const volunteer of reported) {
+    const row = all.get(volunteer.node);
+    all.set(volunteer.node, { ...row, ...volunteer, tokens: row?.tokens.given > volunteer.tokens.given ? row.tokens : volunteer.tokens });
+  }
+  if (all.size === 0) return false;
+  const name = (/** @type {any} */ row) => view.told("status")?.names[row.node] ?? row.name ?? "";
   /** @type {import("../table.js").Column<any>[]} */
   const columns = [
     { title: "Server", cell: (row) => h("code", null, short(row.node)), by: (row) => row.node },
@@ -71,7 +88,7 @@ export function volunteers(view, all) {
     { title: "State", cell: state, by: (row) => row.state },
     ...TOKEN_COLUMNS,
   ];
-  const rows = [...all].sort((a, b) => b.tokens.given - a.tokens.given);
+  const rows = [...all.values()].sort((a, b) => b.tokens.given - a.tokens.given);
   return section(
     "What do volunteers give?",
     table(view, { name: "volunteers", rows, key: (row) => row.node, words: (row) => `${row.node} ${name(row)} ${row.state}`, columns }),
