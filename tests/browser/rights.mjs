@@ -129,6 +129,7 @@ await run({
     await act(page, "Stop the job", "Stop the job", "is stopped");
     ensure((await admin("jobs")).jobs.find((j) => j.job === job).end === "stopped");
     await page.getByText("stopped after").waitFor();
+    await page.getByText(`It was stopped by ${(await admin("status")).node.slice(0, 8)}.`).waitFor();
   },
   async "shut a member out"() {
     await show(page, "mesh");

@@ -2,7 +2,7 @@
 
 import { FACTS, browser, ensure, eventually, looks, run, show } from "./browser.mjs";
 
-const { link, model, job, given } = FACTS;
+const { link, model, job, given, lost } = FACTS;
 const chromium = await browser();
 const { page, faults } = await chromium.open();
 await page.goto(link);
@@ -16,6 +16,13 @@ await run({
       ensure(name === "helper" && !state.includes("trial") && tokens === given.toLocaleString("en"), name, state, tokens, given);
     });
     await looks(page, "volunteers");
+  },
+  async "the lost server is called by its name"() {
+    await show(page, "mesh");
+    await page.getByText(`${lost} has vanished`).waitFor();
+    await page.getByRole("cell", { name: "helper" }).waitFor();
+    await show(page, "now");
+    await page.getByText(`these are down: ${lost}`).first().waitFor();
     ensure(!faults.length, faults);
   },
 });

@@ -37,7 +37,7 @@ def counted(pool: Pool, volunteer: Node) -> int:
 
 def main() -> None:
     with Pool() as pool:
-        servers = [pool.server() for _ in range(3)]
+        servers = [pool.server("--name", f"desk {number}") for number in range(3)]
         (pool.root / "agent.py").write_text(AGENT)
         client = pool.client(shlex.join([sys.executable, str(pool.root / "agent.py")]), 8)
         volunteer = pool.server("--name", "helper", invited=False)
@@ -48,6 +48,7 @@ def main() -> None:
         leader = until(lambda: next((it for it in servers if it.id == model_of(client).get("leader")), None))
         leader.kill()
         pool.nodes.remove(leader)
+        lost = f"{leader.id[:8]} (desk {servers.index(leader)})"
         before = counted(pool, volunteer)
 
         taken = len(steps_of(pool.leader()))
@@ -55,7 +56,7 @@ def main() -> None:
         until(lambda: len(steps_of(pool.leader())) >= taken + 2)
         given = counted(pool, volunteer)
         assert given >= before, (given, before)
-        in_browser("volunteers.mjs", link=client.command("dashboard")["link"], model=MODEL, job=job, given=given)
+        in_browser("volunteers.mjs", link=client.command("dashboard")["link"], model=MODEL, job=job, given=given, lost=lost)
 
 
 if __name__ == "__main__":

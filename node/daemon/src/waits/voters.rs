@@ -25,7 +25,7 @@ pub(super) fn quorums(core: &NodeCore) -> Vec<DetectedWait> {
     let mut models = core.models().running();
     models.retain(|known| core.groups().leadership(&known.model).is_none());
     let lost = |known: &ModelAnnouncement| {
-        let gone: Vec<String> = lost_quorum(core, known)?.iter().map(NodeId::short).collect();
+        let gone: Vec<String> = lost_quorum(core, known)?.into_iter().map(|voter| label(core, voter)).collect();
         let (model, voters) = (&known.model, count(known.voters.len(), "voter"));
         let message =
             format!("model {model} has {voters}, and cannot elect a leader while these are down: {}", gone.join(", "));
@@ -48,7 +48,7 @@ pub fn missing_voters(core: &NodeCore) -> Option<String> {
     let mut models = core.models().list();
     models.retain(|known| is_one_loss_from_stopping(core, known));
     let gone: BTreeSet<String> =
-        models.iter().flat_map(|known| gone_voters(core, known)).map(|it| it.short()).collect();
+        models.iter().flat_map(|known| gone_voters(core, known)).map(|voter| label(core, voter)).collect();
     let gone = Vec::from_iter(gone).join(", ");
     Some(format!("{} no voter to spare while these are down: {gone}. One more loss stops training", subject(&models)?))
 }
@@ -60,6 +60,11 @@ pub(crate) fn is_one_loss_from_stopping(core: &NodeCore, known: &ModelAnnounceme
 
 fn gone_voters(core: &NodeCore, known: &ModelAnnouncement) -> Vec<NodeId> {
     known.voters.iter().copied().filter(|voter| !core.membership().is_live(*voter)).collect()
+}
+
+fn label(core: &NodeCore, node: NodeId) -> String {
+    let name = core.membership().of_record(node, |record| record.name.clone()).flatten();
+    name.map_or_else(|| node.short(), |name| format!("{} ({name})", node.short()))
 }
 
 /// The beginning of a sentence that says what `models` have.

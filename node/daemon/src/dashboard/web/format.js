@@ -48,6 +48,11 @@ export function short(id) {
   return id ? id.slice(0, 8) : "unknown";
 }
 
+/** A node by its id, since anybody may take any name. @param {string} id @param {string | null | undefined} name */
+export function nodeLabel(id, name) {
+  return name ? `${short(id)} (${name})` : short(id);
+}
+
 /** A figure with three or so digits. @param {number | null | undefined} value */
 export function figure(value) {
   if (value === null || value === undefined || Number.isNaN(value)) return UNKNOWN;

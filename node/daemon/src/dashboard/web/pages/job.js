@@ -4,7 +4,7 @@ import { chart } from "../chart.js";
 import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
 import { alarms, falls, learns, phases, progress, sentence, ENDS, runs } from "../facts.js";
-import { bytes, clock, count, short, span, took } from "../format.js";
+import { bytes, clock, count, nodeLabel, short, span, took } from "../format.js";
 import { lacking } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
 import { ALL_JOBS, isEvaluation, jobLink, jobWith, knownJobs, laterEvaluations, ownSteps, runSteps } from "../runs.js";
@@ -131,6 +131,7 @@ function relatives(view, job) {
   const resumed = resumes > 0 ? `, and resumed ${resumes > 1 ? `${resumes} times, last ` : ""}at ${clock(job.resumed)}` : "";
   return [
     h("p", { key: "submitted" }, `It was submitted at ${clock(job.submitted)}${resumed}.`),
+    job.stopped_by && h("p", { key: "stopped" }, `It was stopped by ${nodeLabel(job.stopped_by, view.told("status")?.names[job.stopped_by])}.`),
     start && h("p", { key: "parent" }, `It ${verb} step ${start.step} of `, link(jobWith(jobs, start.job) ?? start), "."),
     children.length > 0 &&
       h("p", { key: "children" }, "Its training is continued by ", children.map((child, i) => [i > 0 && ", ", link(child)]), "."),

@@ -2,12 +2,12 @@
 
 import { h } from "../dom.js";
 import { mean, progress } from "../facts.js";
-import { UNKNOWN, bytes, clock, count, short } from "../format.js";
+import { UNKNOWN, bytes, clock, count, nodeLabel } from "../format.js";
 import { bar, empty, headline, sign } from "../parts.js";
 import { ALL_JOBS, bestEvaluation, isEvaluation, jobLink, knownJobs, laterEvaluations } from "../runs.js";
 import { table } from "../table.js";
 
-export const jobs = { title: "Jobs", paths: () => [ALL_JOBS], view };
+export const jobs = { title: "Jobs", paths: () => [ALL_JOBS, "status"], view };
 
 /** The newest evaluations that a job's row lists. Its page has all. */
 const EVALUATIONS_MAX = 3;
@@ -29,9 +29,9 @@ function bestScore(job) {
   return { text: mean(rewards).mean.toFixed(3) + teacher, merit: mean(rewards).mean };
 }
 
-/** @param {string | null | undefined} node */
-function byNode(node) {
-  return node && h("div", { class: "soft" }, `by ${short(node)}`);
+/** @param {import("../parts.js").View} view @param {string | null | undefined} node */
+function byNode(view, node) {
+  return node && h("div", { class: "soft" }, `by ${nodeLabel(node, view.told("status")?.names[node])}`);
 }
 
 /** @param {any[]} evaluations */
@@ -83,7 +83,7 @@ function view(view) {
         { title: "Model", cell: (j) => [j.model, j.dropped && h("div", { class: "soft" }, "dropped")], by: (j) => j.model },
         {
           title: "State",
-          cell: (j) => (state(j) === "running" ? [sign("good"), " running"] : [state(j), byNode(j.stopped_by)]),
+          cell: (j) => (state(j) === "running" ? [sign("good"), " running"] : [state(j), byNode(view, j.stopped_by)]),
           by: state,
         },
         {
@@ -111,7 +111,7 @@ function view(view) {
         },
         {
           title: "Submitted",
-          cell: (j) => (j.submitted ? [clock(j.submitted), byNode(j.submitted_by)] : "not reported"),
+          cell: (j) => (j.submitted ? [clock(j.submitted), byNode(view, j.submitted_by)] : "not reported"),
           by: (j) => j.submitted ?? 0,
         },
       ],

@@ -3,7 +3,7 @@
 import { confirm } from "../dialog.js";
 import { h } from "../dom.js";
 import { apart, sentence } from "../facts.js";
-import { bytes, count, short, span } from "../format.js";
+import { bytes, count, nodeLabel, short, span } from "../format.js";
 import { empty, headline, kept, section, sign } from "../parts.js";
 import { table } from "../table.js";
 
@@ -45,7 +45,7 @@ function view(view) {
         name: "nodes",
         rows: nodes,
         key: (n) => n.record.node,
-        words: (n) => [n.record.node, n.record.roles, n.record.version, n.record.device?.name, state(n)[1]].join(" "),
+        words: (n) => [n.record.node, n.record.name, n.record.roles, n.record.version, n.record.device?.name, state(n)[1]].join(" "),
         columns: columns(view, standing, newest),
       }),
     ),
@@ -56,7 +56,7 @@ function view(view) {
 function verdict(live, lost, missed) {
   const here = `${count(live, "node")} live`;
   const alone = missed.find((one) => one.isAlone);
-  if (lost.length === 1) return { tone: "look", text: `${here}; ${short(lost[0].record.node)} has vanished.` };
+  if (lost.length === 1) return { tone: "look", text: `${here}; ${nodeLabel(lost[0].record.node, lost[0].record.name)} has vanished.` };
   if (lost.length) return { tone: "look", text: `${here}; ${lost.length} vanished in the last 10 minutes.` };
   if (alone) return { tone: "look", text: `${here}, but no other node can reach ${short(alone.peer)}.` };
   if (missed.length) return { tone: "look", text: `${here}, but some cannot reach each other directly.` };
@@ -150,6 +150,7 @@ function columns(view, standing, newest) {
       title: "Node",
       cell: (/** @type {any} */ n) => [
         h("code", { title: n.record.node }, short(n.record.node)),
+        n.record.name && ` ${n.record.name}`,
         h("span", { class: "soft" }, ` ${host(n)}`),
       ],
       by: (/** @type {any} */ n) => n.record.node,
