@@ -83,6 +83,10 @@ for (const [node, link] of Object.entries(links)) {
       }
       await looks(page, `judged-job-${node}`);
     },
+    async [`${node}: the address of an unknown job shows no other job`]() {
+      await show(page, `episodes/${"ab".repeat(16)}`);
+      await page.getByText("The episodes of job abababab are not known here.").waitFor();
+    },
     async [`${node}: no page has reported an error`]() {
       ensure(!faults.length, faults);
     },

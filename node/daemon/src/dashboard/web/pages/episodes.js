@@ -34,7 +34,13 @@ function view(view) {
   const jobs = (view.told("jobs")?.jobs ?? []).filter((/** @type {any} */ j) => j.job);
   jobs.sort((a, b) => (a.resumed ?? 0) - (b.resumed ?? 0));
   const id = view.args[0] ?? view.state.job;
-  const job = jobs.find((j) => j.job === id || j.submissions?.includes(id)) ?? jobs.find((j) => !j.end) ?? jobs.at(-1);
+  const job = id ? jobs.find((j) => j.job === id || j.submissions?.includes(id)) : (jobs.find((j) => !j.end) ?? jobs.at(-1));
+  if (!job && id) {
+    return [
+      headline({ tone: "look", text: `The episodes of job ${short(id)} are not known here.`, why: "It may have been deleted, or its model dropped." }),
+      h("a", { href: "#/jobs" }, "All jobs"),
+    ];
+  }
   if (!job) {
     return [
       headline({ tone: "calm", text: "There are no episodes yet." }),
