@@ -98,6 +98,12 @@ await run({
     }
     ensure(!reader.faults.length, reader.faults);
   },
+  async "an owner who tries a reader's link is told that it shows more"() {
+    const tab = await context.newPage();
+    await tab.goto(readers);
+    await tab.getByText("This browser has full access").waitFor();
+    await tab.close();
+  },
   async "pause and resume"() {
     await show(page, "machine");
     await act(page, "Pause", "Pause", "The machine is paused.");

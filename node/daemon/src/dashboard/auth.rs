@@ -145,8 +145,10 @@ pub(super) async fn link(page: Page, asked: LinkRequest) -> Result<LinkResponse,
     }
     let running = page.auth.data.running().map_err(AdminError::failed)?;
     let (code, ends) = page.auth.link(rights, wall_clock()).await;
+    // An owner's browser does not use the code, and the page must tell why it shows more than readers see.
+    let kind = if read_only { "?read-only" } else { "" };
     // Behind the `#` it is in no server's log, and no other page is told it.
-    Ok(LinkResponse::Link { link: format!("{}/dashboard#code={code}", browsable(&running.http)), ends })
+    Ok(LinkResponse::Link { link: format!("{}/dashboard{kind}#code={code}", browsable(&running.http)), ends })
 }
 
 /// An address as browsers take it: a node that listens on all addresses names none.

@@ -4,7 +4,7 @@ import { h, render } from "./dom.js";
 import { sentence } from "./facts.js";
 import { clock, short, span } from "./format.js";
 import { now } from "./pages/now.js";
-import { prose } from "./parts.js";
+import { empty, prose } from "./parts.js";
 import { BASE, Refused, enter } from "./session.js";
 import { follow } from "./watch.js";
 
@@ -75,6 +75,8 @@ function draw() {
     h(
       "main",
       { id: "content", tabindex: "-1", key: address, "data-page": shown && address },
+      session.isPreview &&
+        empty("This browser has full access, so it shows more than the read-only link does.", "Try the link in a private window."),
       seen?.lost && lost(seen),
       shown ? shown.view(view) : h("p", { class: "soft", key: "asking" }, "Asking the node …"),
     ),

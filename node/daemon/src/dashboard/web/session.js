@@ -6,7 +6,7 @@ export const BASE = new URL(".", import.meta.url);
 const KEY = `starling-page${BASE.pathname.replace(/\/dashboard\/$/, "")}`;
 
 /**
- * @typedef {{ may_act: boolean, sees_texts: boolean, ends: number, node: string, version: string }} Session
+ * @typedef {{ may_act: boolean, sees_texts: boolean, ends: number, node: string, version: string, isPreview?: boolean }} Session
  */
 
 /** An answer that is not a success. */
@@ -51,13 +51,14 @@ export async function post(path, body) {
  */
 export async function enter() {
   const code = new URLSearchParams(location.hash.slice(1)).get("code");
+  const isReadOnly = new URLSearchParams(location.search).has("read-only");
   // The code leaves the address before anything else, and with it the browser's history.
   if (code) history.replaceState(null, "", location.pathname);
   if (localStorage.getItem(KEY)) {
     try {
       const session = await get("session");
       // An owner's page stays one, also where a link for readers is tried out.
-      if (!code || session.may_act) return session;
+      if (!code || session.may_act) return { ...session, isPreview: isReadOnly && session.may_act };
     } catch (error) {
       if (!code || !(error instanceof Refused)) throw error;
     }
