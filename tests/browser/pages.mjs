@@ -220,5 +220,9 @@ await run({
     ensure(!other.faults.length, other.faults);
     await page.getByText("You need a sign-in link to open the dashboard").waitFor();
   },
+  async "a new link works in the tab whose session has ended"() {
+    await page.goto(FACTS.pasted);
+    await page.locator('main[data-page="now"] h1').waitFor();
+  },
 });
 await chromium.close();

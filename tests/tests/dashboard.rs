@@ -139,7 +139,7 @@ async fn each_page_says_what_the_node_says() -> anyhow::Result<()> {
     let (job, rollout) = trained(&mesh, "dashboard", 12).await?;
     let facts = json!({
         "link": link(&mesh, 0, &[]).await?, "second": link(&mesh, 0, &[]).await?,
-        "client": link(&mesh, 2, &[]).await?, "http": mesh[0].http(),
+        "pasted": link(&mesh, 0, &[]).await?, "client": link(&mesh, 2, &[]).await?, "http": mesh[0].http(),
         "token": mesh[0].admin_token()?, "job": job, "model": MODEL, "rollout": rollout["id"],
     });
     browser.run("pages.mjs", &facts).await?;

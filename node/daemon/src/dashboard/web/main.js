@@ -175,9 +175,14 @@ function closed(error) {
 // Ages grow while nothing else changes.
 setInterval(() => seen && !stop.signal.aborted && redraw(), 10_000);
 
+addEventListener("hashchange", () => {
+  // A link that is pasted into an open tab changes only the fragment, so the browser loads nothing.
+  if (location.hash.startsWith("#code=")) location.reload();
+  else if (session) go();
+});
+
 try {
   session = await enter();
-  addEventListener("hashchange", go);
   go();
 } catch (error) {
   closed(error);
