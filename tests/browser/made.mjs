@@ -154,6 +154,8 @@ await run({
     await shows([]);
     await page.getByLabel("Compare with").selectOption("5".repeat(32));
     await shows(["job-5 0 to 5"]);
+    await page.reload();
+    await shows(["job-5 0 to 5"]);
     ensure(!faults.length, faults);
     await context.close();
   },

@@ -1,6 +1,6 @@
 // A judged job's rewards and advantages beside those of its export, on a server's page and on a client's.
 
-import { FACTS, browser, ensure, eventually, looks, run, show } from "./browser.mjs";
+import { FACTS, browser, ensure, eventually, loaded, looks, run, show } from "./browser.mjs";
 
 const { links, model, job, steps, exported } = FACTS;
 
@@ -86,6 +86,31 @@ for (const [node, link] of Object.entries(links)) {
     async [`${node}: the address of an unknown job shows no other job`]() {
       await show(page, `episodes/${"ab".repeat(16)}`);
       await page.getByText("The episodes of job abababab are not known here.").waitFor();
+    },
+    async [`${node}: a zoom outlasts new data, and a filter the way to a group and back`]() {
+      await show(page, `job/${model}/${job}`);
+      const chart = page.getByRole("img", { name: new RegExp(`^Reward in training, ${steps} points`) });
+      const area = chart.locator(".u-over");
+      const { width } = await area.boundingBox();
+      await area.hover({ position: { x: 0.3 * width, y: 20 } });
+      await page.mouse.down();
+      await area.hover({ position: { x: 0.7 * width, y: 20 } });
+      await page.mouse.up();
+      // This makes the page ask for its data again.
+      await page.evaluate(() => document.dispatchEvent(new Event("visibilitychange")));
+      await page.waitForResponse(/watch$/);
+      await loaded(page);
+      await area.hover({ position: { x: 2, y: 20 } });
+      await eventually(async () => ensure((await chart.locator(".u-value").first().textContent()) === "2"));
+
+      await show(page, `episodes/${job}`);
+      await page.getByLabel("Step", { exact: true }).fill("2");
+      await page.getByText("Found 5 groups").waitFor();
+      await page.getByRole("link", { name: "mixed" }).click();
+      await page.locator("article").first().waitFor();
+      await page.goBack();
+      await page.getByText("Found 5 groups").waitFor();
+      ensure((await page.getByLabel("Step", { exact: true }).inputValue()) === "2");
     },
     async [`${node}: no page has reported an error`]() {
       ensure(!faults.length, faults);

@@ -68,8 +68,11 @@ function create(element) {
     const next = /** @type {CustomEvent<Drawing>} */ (event).detail;
     const same = plot && shape(next) === shape(shown);
     shown = next;
-    if (same) plot.setData(data(next));
-    else void draw();
+    if (!same) return void draw();
+    const { min, max } = plot.scales.x;
+    const isZoomed = min > plot.data[0][0] || max < plot.data[0].at(-1);
+    plot.setData(data(next), !isZoomed);
+    if (isZoomed) plot.redraw();
   });
   drawn.add(draw);
   const resized = new ResizeObserver(() => {

@@ -127,7 +127,7 @@ function go() {
   const [name, ...args] = location.hash.replace(/^#\/?/, "").split("/").map(decodeURIComponent);
   if (name === "content") return;
   open = Object.hasOwn(PAGES, name) ? { name, args } : { name: "now", args: [] };
-  state = {};
+  state = { ...history.state };
   seen = null;
   page = null;
   stop.abort();

@@ -26,6 +26,13 @@ export function kept({ state }, name, first) {
   return state[name];
 }
 
+/** Keeps a reader's choice, also over a reload and the way back to this page. @param {View} view @param {string} name @param {unknown} value */
+export function remember(view, name, value) {
+  view.state[name] = value;
+  history.replaceState({ ...history.state, [name]: value }, "");
+  view.redraw();
+}
+
 /** A sign is a shape and a word for it, besides its colour. */
 /** @type {Record<Tone, [string, string]>} */
 const SIGNS = {

@@ -2,7 +2,7 @@
 
 import { h } from "../dom.js";
 import { short } from "../format.js";
-import { empty } from "../parts.js";
+import { empty, remember } from "../parts.js";
 import { ancestry, hasSteps, jobLabel, knownJobs } from "../runs.js";
 import { spec } from "./settings.js";
 
@@ -29,10 +29,7 @@ export function comparison(view, job) {
   const others = compared(view, job);
   const shown = [job, ...others];
   const offered = [...knownJobs(view).values()].filter((other) => hasSteps(other) && !shown.includes(other));
-  const choose = (/** @type {any[]} */ jobs) => {
-    view.state.compared = jobs.map((other) => other.job);
-    view.redraw();
-  };
+  const choose = (/** @type {any[]} */ jobs) => remember(view, "compared", jobs.map((other) => other.job));
   const onchange = (/** @type {any} */ event) => {
     choose([...others, ...offered.filter((other) => other.job === event.target.value)]);
     event.target.value = "";

@@ -1,6 +1,7 @@
 // The filters that the list of episodes and the page of a group share.
 
 import { h } from "../dom.js";
+import { remember } from "../parts.js";
 
 export const ALL = "all";
 /** Episodes with other ends are retried, and have no rollout. */
@@ -11,10 +12,7 @@ const STORED_ENDS = ["done", "truncated", "max_turns", "max_tokens", "context", 
  * @param {import("../parts.js").View} view @param {string} name @param {string} label @param {string[]} options
  */
 export function choose(view, name, label, options) {
-  const onchange = (/** @type {any} */ event) => {
-    view.state[name] = event.target.value;
-    view.redraw();
-  };
+  const onchange = (/** @type {any} */ event) => remember(view, name, event.target.value);
   const entries = [ALL, ...options].map((value) => h("option", { value, key: value, selected: value === view.state[name] }, value));
   return h("label", { key: name }, h("span", null, label), h("select", { onchange }, entries));
 }

@@ -3,7 +3,7 @@
 import { h } from "../dom.js";
 import { ENDS, evaluatedWhen, sentence } from "../facts.js";
 import { clock, count, figure, short, version } from "../format.js";
-import { empty, headline, kept, section, sign } from "../parts.js";
+import { empty, headline, kept, remember, section, sign } from "../parts.js";
 import { hasSteps } from "../runs.js";
 import { table } from "../table.js";
 import { preview, taskOf } from "../tasks.js";
@@ -167,8 +167,8 @@ function gaps({ failed, own, missing, unreachable, unknownSteps }) {
 
 /** A field whose text is kept in the view's state. @param {View} view @param {string} name @param {string} label @param {object} props */
 function field(view, name, label, props) {
-  const oninput = (/** @type {any} */ event) => change(view, { [name]: event.target.value });
-  return h("label", { key: name }, h("span", null, label), h("input", { ...props, oninput }));
+  const oninput = (/** @type {any} */ event) => remember(view, name, event.target.value);
+  return h("label", { key: name }, h("span", null, label), h("input", { ...props, value: view.state[name], oninput }));
 }
 
 /** @param {View} view @param {any} job */
