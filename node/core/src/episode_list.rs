@@ -143,7 +143,11 @@ impl NodeCore {
     }
 }
 
-fn read_batches(store: &dyn Store, model: &ModelName, versions: &[PolicyVersion]) -> Result<Vec<StepBatch>, StoreError> {
+fn read_batches(
+    store: &dyn Store,
+    model: &ModelName,
+    versions: &[PolicyVersion],
+) -> Result<Vec<StepBatch>, StoreError> {
     let mut batches = Vec::new();
     let mut ids = 0;
     for version in versions {
