@@ -91,7 +91,8 @@ async fn a_lone_server_with_corrupt_weights_names_the_command_with_which_it_trai
     mesh.submit(server, &Job { groups_per_step: 8, group_size: 4, ..Job::tiny("long", 10_000) }).await?;
     mesh.reach(3, LIMIT).await?;
     mesh[server].cli_json(&["job", "stop", "long"]).await?;
-    mesh[server].cli(&["group", "reopen", MODEL]).await?.ensure_refused(&["its leader is"])?;
+    let refusal = mesh[server].cli(&["group", "reopen", MODEL]).await?.stderr;
+    ensure!(refusal.contains("its leader is"), "{refusal}");
     let listed = mesh[server].cli_json(&["checkpoint", "list"]).await?;
     let steps = listed["models"][0]["steps"].as_array().context("steps")?;
     let [.., before, newest] = steps.as_slice() else { anyhow::bail!("too few steps: {listed}") };

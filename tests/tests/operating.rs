@@ -109,7 +109,8 @@ async fn a_server_that_gave_up_its_vote_is_told_how_to_get_all_its_models_back()
     mesh.stop(0).await?;
     mesh.stop(second).await?;
     mesh.start(0).await?;
-    mesh[0].cli(&["job", "stop", "reopen"]).await?.ensure_refused(&["`starling group reopen", "--all"])?;
+    let failure = mesh[0].cli(&["job", "stop", "reopen"]).await?.stderr;
+    ensure!(failure.contains("`starling group reopen") && failure.contains("--all"), "{failure}");
     let reopened = mesh[0].cli_json(&["group", "reopen", "--all"]).await?;
     ensure!(reopened[0]["model"] == MODEL && reopened[0]["line"]["generation"] == 1, "{reopened}");
     mesh[0].cli_json(&["job", "stop", "reopen"]).await?;

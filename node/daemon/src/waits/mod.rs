@@ -169,9 +169,9 @@ fn found(node: &Node) -> Vec<DetectedWait> {
     let lacks = lacks.into_iter().map(|message| DetectedWait::new(Reason::NoInvitation, "", message));
     let mut found: Vec<DetectedWait> = apart.chain(doubled).chain(hidden).chain(lacks).collect();
     found.extend(voters::quorums(core));
-    found.extend(missing_voters(core).map(|text| DetectedWait::new(Reason::VoterMissing, "", text).untold()));
+    found.extend(missing_voters(core).map(|text| DetectedWait::new(Reason::VoterMissing, "", text)));
     let conflicts = core.models().conflicts().into_iter();
-    found.extend(conflicts.map(|it| DetectedWait::new(Reason::NameConflict, &it.name, it.to_string()).untold()));
+    found.extend(conflicts.map(|it| DetectedWait::new(Reason::NameConflict, &it.name, it.to_string())));
     found.extend(core.groups().with_corrupt_weights().into_iter().map(|(model, version)| {
         let text =
             format!("the weights of version {version} of model {model} are corrupt, and no other server is online");
