@@ -165,7 +165,7 @@ async fn two_models_of_one_name_train_apart_and_each_server_commands_its_own() -
     mesh.submit(1, &Job::tiny(names[1], 100_000)).await?;
     mesh.start(0).await?;
     for (i, name) in names.into_iter().enumerate() {
-        let own = format!("uses the one on {},", &mesh[i].id()[..8]);
+        let own = format!("uses the one on the servers {};", &mesh[i].id()[..8]);
         prints(&mesh[i], "status", &["2 different models are named", &own]).await?;
         prints(&mesh[i], "doctor", &["name-conflict", "model copy"]).await?;
         mesh.caught_up(i, mesh.version_of(i).await? + 2, LIMIT).await?;

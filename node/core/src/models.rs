@@ -541,7 +541,7 @@ impl Models {
         let is_decision = matches!(entry, ControlEntry::Decided(_));
         if !is_decision && self.is_ambiguous(model) {
             return Err(LeaderError::Refused(format!(
-                "several models are named {model}: run this on a server of the one that you mean, which `starling status` names"
+                "several models are named {model}: repeat the command on a server of the one that you mean. `starling status` lists the servers of each"
             )));
         }
         let ask = Ask::Propose { entry: Box::new(Verbatim::new(entry)), since };

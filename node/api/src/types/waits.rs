@@ -92,16 +92,17 @@ impl Reason {
                  continues without them."
             }
             Self::VoterMissing => {
-                "Start the missing node again, or add another server or a witness with `starling join TICKET --role witness`."
+                "Start the missing node again. Or run `starling ticket` here, and `starling join TICKET --role witness` on \
+                 another machine."
             }
             Self::WeightsCorrupt => {
-                "Start another server that has them. If there is none, `starling group reopen MODEL` gives up the newest \
-                 steps, and goes on from an intact version."
+                "Start another server of the model. If none is left, run `starling group reopen MODEL` here: training goes \
+                 on from the newest intact version, and the steps after it are lost."
             }
             Self::NameConflict => {
-                "The models train apart, and each one's servers take its commands. To free the name, run `starling model \
-                 copy MODEL NEW` on a server of one of them, export the jobs that you need, and run `starling model drop \
-                 MODEL` there."
+                "The models keep training separately. To end the conflict, go to a server of one of them. There, save its \
+                 weights with `starling model copy MODEL NEW`, and delete it and its jobs' results with `starling model \
+                 drop MODEL`."
             }
             Self::ServerPaused => {
                 "Run `starling node resume` on a paused server; `starling node list` shows which servers are paused."

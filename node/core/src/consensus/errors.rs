@@ -46,7 +46,7 @@ pub enum JoinError {
     #[error("{from} is not known here as a member of the group of {model}")]
     NotAMember { from: NodeId, model: ModelName },
     /// This node's group has no log yet, and another node's model of that name is about to fill it.
-    #[error("another node is creating a model {0} at the same time")]
+    #[error("another node is creating a model named {0}; wait a few seconds, and try again")]
     Reserved(ModelName),
     /// This node is in a greater branch.
     #[error("{model} is in {ours} here; {from} speaks for {theirs}")]
@@ -215,7 +215,7 @@ pub enum CreateError {
     #[error("the creating node is not among the voters")]
     NotAVoter,
     /// Another server's creation has got this node's group.
-    #[error("another node is creating a model {0} at the same time")]
+    #[error("another node is creating a model named {0}; wait a few seconds, and try again")]
     Reserved(ModelName),
     /// The own part of the group does not open.
     #[error(transparent)]

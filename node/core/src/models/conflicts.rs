@@ -88,11 +88,11 @@ impl DirectoryEntry {
 
 impl std::fmt::Display for NameConflict {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let list = |voters: &Vec<NodeId>| voters.iter().map(NodeId::short).collect::<Vec<_>>().join(", ");
-        let others = self.others.iter().map(list).collect::<Vec<_>>().join(", and the one on ");
+        let list = |voters: &Vec<NodeId>| voters.iter().map(NodeId::short).collect::<Vec<_>>().join(" and ");
+        let others = self.others.iter().map(list).collect::<Vec<_>>().join("; another is on ");
         write!(
             f,
-            "{} different models are named {}. This node uses the one on {}, and not the one on {others}",
+            "{} different models are named {}. This node uses the one on the servers {}; another is on {others}",
             self.others.len() + 1,
             self.name,
             list(&self.used)

@@ -174,7 +174,7 @@ fn found(node: &Node) -> Vec<DetectedWait> {
     found.extend(conflicts.map(|it| DetectedWait::new(Reason::NameConflict, &it.name, it.to_string())));
     found.extend(core.groups().with_corrupt_weights().into_iter().map(|(model, version)| {
         let text =
-            format!("the weights of version {version} of model {model} are corrupt, and no other server is online");
+            format!("this node's copy of version {version} of model {model} is corrupt, and no other server is online");
         DetectedWait::new(Reason::WeightsCorrupt, model, text)
     }));
     found.extend(missed(node));

@@ -23,8 +23,9 @@ use crate::consensus::rules::survey::{Decision, Survey};
 const WORK_REMEMBERED: Duration = Duration::from_secs(30);
 /// How long a voter counts as running another release after it said so: twice the longest pause between two dials.
 const OTHER_PROTOCOL_REMEMBERED: Duration = Duration::from_secs(600);
-const NO_INTACT_VERSION: &str = "none of its recent versions is intact here. Start a server that has them, or make a \
-    new model with `starling model copy` from a version that `starling checkpoint list` shows";
+const NO_INTACT_VERSION: &str = "this node has no intact weights of the model's last steps. Start another server of the \
+    model. Otherwise `starling checkpoint list` shows the older versions that are kept, and `starling model copy \
+    MODEL@VERSION NEW` makes a new model of one";
 
 impl Groups {
     /// Surveys a group that has no leader, and opens a new branch if that is due and this node's to open. Otherwise it

@@ -8,6 +8,9 @@
 //!
 //! [`GroupState::step`] notes an event, finds the phase from the facts, and returns what the phase calls for. It reads no
 //! clock and waits for nothing, so the end of a lease is never noticed late.
+//!
+//! A group starts without a leader, or quiet if its node has many groups. It is idle when it runs, has applied its whole
+//! log, and no job needs a leader. A branch is one generation of the model's history, which a survey may open.
 
 use std::time::Duration;
 
