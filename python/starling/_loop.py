@@ -10,7 +10,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 from ._agent import Environment, Tool, _environment_agent
-from ._errors import Error, notify, warn
+from ._errors import Error, notify
 from ._failures import FailurePolicy
 from ._rewards import RewardFunction, Rewards, name_of
 from ._solver import CALLS_DEFAULT, Agent, AgentSolver, RequestFields, Solver
@@ -184,13 +184,12 @@ def _names(functions: Any) -> list[str]:
     return [str(it.definition.get("name")) if isinstance(it, Tool) else name_of(it) for it in listed]
 
 
-def _weights_for(names: list[str], earlier: list[str], weights: list[float]) -> list[float] | None:
+def _weights_for(names: list[str], earlier: list[str], weights: list[float]) -> list[float]:
     if sorted(names) == sorted(earlier) and len(set(names)) == len(names):
         return [weights[earlier.index(name)] for name in names]
     if len(names) == len(weights):
         return weights
-    warn(f"the job's reward_weights={weights} are for other reward functions, so they are not used: pass `reward_weights`")
-    return None
+    raise Error(f"reward_weights: expected one for each of {len(names)} reward functions, got the job's {weights}; pass new ones")
 
 
 def _argument(name: str, names: list[str]) -> str:

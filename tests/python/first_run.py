@@ -207,8 +207,9 @@ class Attaching(Case):
             starling.attach(job, reward=[constant, other])
         self.assertNotIn("WARNING", self.told.getvalue())
         changes = {"generation_kwargs": {"response_format": schema}, "chat_template_kwargs": None}
-        starling.attach(job, reward=constant, change_functions=True, **changes)
-        self.assert_told(r"WARNING: the job's reward_weights=\[2.0, 0.5\] are for other")
+        with self.assertRaisesRegex(starling.Error, r"reward_weights: .* got the job's \[2.0, 0.5\]; pass new ones"):
+            starling.attach(job, reward=constant, change_functions=True)
+        starling.attach(job, reward=constant, reward_weights=[1], change_functions=True, **changes)
         self.assert_told("started with chat_template_kwargs={'enable_thinking': False, 'mood': None}, and goes on with None")
 
         with steered(), recorded_requests() as bodies:

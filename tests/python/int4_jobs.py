@@ -37,6 +37,8 @@ class FourBits(Case):
         self.assert_told(r"28 matrices were quantized to 4 bits with a relative RMS error of \d")
         self.assertEqual(warm.model, "embedded-int4")
         warm.pin("warm")
+        with self.assertRaisesRegex(starling.Error, "has a 4-bit base; set `model.quantize`"):
+            self.train(model={"name": warm.model, "path": PATH}, tasks=ROWS, reward=correct, trainer=lora(2))
         with self.assertRaisesRegex(starling.Error, "trainer.lora: expected at least rank 2 .* got rank 1"):
             self.train(model=warm.model, tasks=ROWS, reward=correct, trainer=lora(1))
         with self.assertRaisesRegex(starling.Error, "expected adapters on a 4-bit base, got full fine-tuning"):

@@ -9,19 +9,25 @@ use starling_core::NodeCore;
 use starling_protocol::job::JobSpec;
 use starling_protocol::lora::{LoraSpec, LoraTarget};
 use starling_protocol::run::{Start, Weights};
+use std::path::Path;
 
 pub(super) fn is_declared(config: &[u8]) -> bool {
     ModelShape::from_json(config).is_ok_and(|shape| shape.is_int4)
 }
 
+/// Whether the model in `directory` has 4-bit weights.
+pub(super) async fn is_in(directory: &Path) -> bool {
+    is_declared(&tokio::fs::read(directory.join("config.json")).await.unwrap_or_default())
+}
+
 /// Refuses full fine-tuning of a model that would be imported in 4 bits, before its weights are read.
 pub(super) async fn check_import(s: &Submission) -> Result<(), AdminError> {
     let ModelSource { path, quantize, .. } = &s.model;
-    let config = match path {
-        Some(path) => tokio::fs::read(path.join("config.json")).await.unwrap_or_default(),
-        None => Vec::new(),
+    let has_4_bits = match path {
+        Some(path) => is_in(path).await,
+        None => false,
     };
-    if quantize.is_none() && !is_declared(&config) {
+    if quantize.is_none() && !has_4_bits {
         return Ok(());
     }
     let first = s.warm_start.as_ref().map(|stage| &stage.spec);

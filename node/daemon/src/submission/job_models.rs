@@ -181,7 +181,8 @@ impl<'a> JobModel<'a> {
             .map_err(|e| AdminError::bad(format!("{}: {e}", self.field)))
     }
 
-    /// Refuses `quantize` for a model that the mesh has unquantized. Returns a warning in the opposite case.
+    /// Refuses a job that wants 4-bit weights while the mesh's model is unquantized, and the opposite. Returns a warning if
+    /// the job's files are not here to tell whether they have 4 bits themselves.
     async fn check_quantization(self, node: &Node) -> Result<Option<String>, AdminError> {
         let (Self { field, name, .. }, is_asked) = (self, self.source.quantize.is_some());
         if !is_asked && self.parts().is_empty() {
@@ -192,7 +193,14 @@ impl<'a> JobModel<'a> {
             (true, false) => Err(AdminError::conflict(format!(
                 "{field}.quantize: the mesh's {name} is not quantized; give the 4-bit model another `{field}.name`"
             ))),
-            (false, true) => Ok(Some(format!("{field}: the job uses the mesh's {name}, which has a 4-bit base"))),
+            (false, true) => match &self.source.path {
+                Some(path) if super::int4::is_in(path).await => Ok(None),
+                Some(_) => Err(AdminError::conflict(format!(
+                    "{field}: the mesh's {name} has a 4-bit base; set `{field}.quantize` to \"int4\", or give the unquantized \
+                     model another `{field}.name`"
+                ))),
+                None => Ok(Some(format!("{field}: the job uses the mesh's {name}, which has a 4-bit base"))),
+            },
             _ => Ok(None),
         }
     }
