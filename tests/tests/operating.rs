@@ -150,6 +150,20 @@ async fn every_node_says_that_one_more_loss_stops_training_until_the_voter_is_ba
     Ok(())
 }
 
+/// Waits until the model of one server has taken two more steps.
+async fn trains_on(mesh: &TestMesh, server: usize) -> anyhow::Result<()> {
+    let version = async || {
+        let view = mesh[server].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
+        view["version"].as_u64().ok_or(view.to_string())
+    };
+    let before = version().await.map_err(anyhow::Error::msg)?;
+    until("two more steps", LIMIT, async || match version().await? {
+        now if now >= before + 2 => Ok(()),
+        now => Err(format!("version {now}")),
+    })
+    .await
+}
+
 #[tokio::test]
 async fn two_models_of_one_name_train_apart_and_each_server_commands_its_own() -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("name-conflict")?;
@@ -168,7 +182,7 @@ async fn two_models_of_one_name_train_apart_and_each_server_commands_its_own() -
         let own = format!("uses the one on the servers {};", &mesh[i].id()[..8]);
         prints(&mesh[i], "status", &["2 different models are named", &own]).await?;
         prints(&mesh[i], "doctor", &["name-conflict", "model copy"]).await?;
-        mesh.caught_up(i, mesh.version_of(i).await? + 2, LIMIT).await?;
+        trains_on(&mesh, i).await?;
         let jobs = mesh[i].cli(&["job", "list"]).await?.stdout;
         ensure!(jobs.contains(name) && !jobs.contains(names[1 - i]), "{jobs}");
     }
@@ -180,7 +194,7 @@ async fn two_models_of_one_name_train_apart_and_each_server_commands_its_own() -
         if waits.contains("name_conflict") { Err(waits) } else { Ok(()) }
     })
     .await?;
-    mesh.caught_up(0, mesh.version_of(0).await? + 2, LIMIT).await?;
+    trains_on(&mesh, 0).await?;
     mesh.passed();
     Ok(())
 }

@@ -23,7 +23,7 @@ async fn evaluate(world: &World, steps: Range<u32>) {
     for step in steps {
         let pass_at = (0..16).map(|k| (k, 0.5)).collect();
         let score = EvalScore { samples: 1, mean: f64::from(step), pass_at, ..EvalScore::default() };
-        let scores = (0..8).map(|set| (format!("set-{set}"), score.clone())).collect();
+        let scores = (0..256).map(|set| (format!("set-{set}"), score.clone())).collect();
         let (phase, version) = (EvalPhase::Step(step.into()), PolicyVersion(0));
         log(
             world,
@@ -42,14 +42,14 @@ async fn bytes_on_the_path_of_a_step(world: &World) -> [usize; 2] {
 }
 
 #[tokio::test(start_paused = true)]
-async fn thousands_of_evaluations_are_in_neither_the_stored_state_nor_the_status_and_a_client_reads_them_all() {
+async fn megabytes_of_evaluations_are_in_neither_the_stored_state_nor_the_status_and_a_client_reads_them_all() {
     let mut world = World::start().await;
     let spec = Box::new(job_spec(Manifest::of(b"{}")));
     log(&world, ControlEntry::JobSubmitted { job: JOB, spec, at: Timestamp(1) }).await;
     log(&world, ControlEntry::JobEnded { job: JOB, end: JobEnd::Stopped, by: None }).await;
-    evaluate(&world, 1..51).await;
+    evaluate(&world, 1..3).await;
     let early = bytes_on_the_path_of_a_step(&world).await;
-    evaluate(&world, 51..3001).await;
+    evaluate(&world, 3..101).await;
     let late = bytes_on_the_path_of_a_step(&world).await;
     assert!(late[0] <= early[0] + 16 && late[1] <= early[1] + 16, "{early:?} bytes at first, {late:?} in the end");
 
@@ -57,7 +57,7 @@ async fn thousands_of_evaluations_are_in_neither_the_stored_state_nor_the_status
     let jobs = world.as_client(client.jobs_of(&model(), Recency::Latest)).await.unwrap();
     assert!(encode(&jobs).len() > CALL_LEN_BYTES_MAX);
     let means: Vec<f64> = jobs[0].evaluations.iter().map(|it| it.scores["set-7"].mean).collect();
-    assert_eq!(means, (1..3001).map(f64::from).collect::<Vec<_>>());
+    assert_eq!(means, (1..101).map(f64::from).collect::<Vec<_>>());
 
     let leader = world.leader().unwrap();
     let state_of = |world: &World| world.nodes[&leader].core.groups().state(&model()).unwrap().get();
