@@ -11,7 +11,7 @@ use starling_protocol::status::JobStatus;
 use std::collections::BTreeSet;
 
 pub(super) fn compare(model: &Model, reference: &Reference) {
-    let statuses: Vec<_> = model.state.runs().iter().map(JobStatus::from).collect();
+    let statuses: Vec<_> = model.state.runs().iter().map(|run| model.status(run.id())).collect();
     assert_eq!(statuses.len(), reference.listed().count(), "the number of runs");
     for run in reference.listed() {
         let status = statuses.iter().find(|status| status.job == run.id()).expect("a run is not listed");
