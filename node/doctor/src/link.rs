@@ -49,7 +49,7 @@ struct Facts {
 
 pub(super) async fn look(target: &Target) -> Vec<Outcome> {
     let Some(node) = &target.node else { return vec![Outcome::NotMeasured(super::NO_NODE.into())] };
-    let models = node.core.models().list().into_iter().map(|known| known.model);
+    let models = node.core.groups().models().into_iter().filter(|model| !node.core.models().is_dropped(model));
     let with_status = models.map(|model| (node.core.model_status(&model), model));
     // A group that late heartbeats leave without a leader has voters, and no weights yet.
     let with_voters = with_status.filter(|(status, _)| !status.voters.is_empty());
