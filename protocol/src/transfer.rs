@@ -2,7 +2,8 @@
 //!
 //! Every source is asked for a few chunks at once. A fast source is asked for more, since its places get free sooner,
 //! and a slow one for fewer. When all chunks are asked for, idle sources are asked for those that another source owes
-//! for unusually long, so that a slow or dead one holds nothing up. A source is dropped after one answer with wrong
+//! for unusually long, so that a slow or dead one holds nothing up. A request or its answer may also be lost, so in the
+//! end the same source is asked again. A source is dropped after one answer with wrong
 //! bytes, or after two failures.
 
 use crate::ids::{Hash, NodeId};
@@ -23,6 +24,9 @@ const SLOW: Duration = Duration::from_secs(1);
 const TYPICAL_START: Duration = Duration::from_millis(500);
 /// A second source is asked after twice the typical time of a chunk, and not before this.
 const OVERDUE_MIN: Duration = Duration::from_millis(50);
+/// A source is asked again after four times the typical time of a chunk, and not before this. Each repeat doubles it.
+const REPEAT_MIN: Duration = Duration::from_secs(1);
+const REPEATS_MAX: u32 = 3;
 /// Before the first chunk came, a request gets this time for each chunk that shares the link with it. That is a rate of
 /// 0.6 Mbit/s, about half of what Cubic reaches with 1 % loss at 150 ms.
 const LIMIT_START_PER_CHUNK: Duration = Duration::from_secs(15);
@@ -66,6 +70,8 @@ struct Chunk {
     asked: BTreeMap<NodeId, Timestamp>,
     /// Sources that answered without the chunk, or failed.
     tried: BTreeSet<NodeId>,
+    /// Requests to a source that already owed the chunk.
+    repeats: u32,
 }
 
 /// The state of one transfer.
@@ -140,9 +146,8 @@ impl Transfer {
                 Some(chunk) => chunk,
                 None if self.queue.is_empty() => {
                     let owed = |(_, w): &(&Hash, &Chunk)| {
-                        !w.tried.contains(&node)
-                            && !w.asked.contains_key(&node)
-                            && self.overdue_at(w).is_some_and(|at| at <= now)
+                        let due = if w.asked.contains_key(&node) { self.repeat_at(w) } else { self.overdue_at(w) };
+                        !w.tried.contains(&node) && due.is_some_and(|at| at <= now)
                     };
                     match self.wanted.iter().find(owed) {
                         Some((chunk, _)) => *chunk,
@@ -151,7 +156,8 @@ impl Transfer {
                 }
                 None => continue,
             };
-            self.wanted.entry(chunk).or_default().asked.insert(node, now);
+            let wanted = self.wanted.entry(chunk).or_default();
+            wanted.repeats += u32::from(wanted.asked.insert(node, now).is_some());
             self.sources[i].in_flight += 1;
             self.in_flight += 1;
             return Some((node, chunk));
@@ -162,7 +168,8 @@ impl Transfer {
     /// Time at which a request is due though no answer comes before.
     #[must_use]
     pub fn poll_timeout(&self, now: Timestamp) -> Option<Timestamp> {
-        self.wanted.values().filter_map(|chunk| self.overdue_at(chunk)).filter(|at| *at > now).min()
+        let due = self.wanted.values().flat_map(|chunk| [self.overdue_at(chunk), self.repeat_at(chunk)]);
+        due.flatten().filter(|at| *at > now).min()
     }
 
     /// Time after which a request that is made now has failed.
@@ -181,6 +188,16 @@ impl Transfer {
     fn overdue_at(&self, chunk: &Chunk) -> Option<Timestamp> {
         let asked = u32::try_from(chunk.asked.len()).ok()?;
         Some(*chunk.asked.values().max()? + (self.typical * 2).max(OVERDUE_MIN) * asked)
+    }
+
+    /// When a source that owes a chunk is asked again, after all others. Before the first chunk came, silence may only mean
+    /// that several chunks share a thin link.
+    fn repeat_at(&self, chunk: &Chunk) -> Option<Timestamp> {
+        let last = *chunk.asked.values().max()?;
+        let was_asked = |s: &Source| s.dropped || chunk.asked.contains_key(&s.node) || chunk.tried.contains(&s.node);
+        let may_repeat = (self.measured || self.wanted.len() == 1) && chunk.repeats < REPEATS_MAX;
+        let wait = (self.typical * 4).max(REPEAT_MIN) * (1 << chunk.repeats);
+        (may_repeat && self.sources.iter().all(was_asked)).then(|| last + wait)
     }
 
     /// Takes the answer to a request. Returns whether it brought a chunk that was still wanted.
@@ -211,6 +228,10 @@ impl Transfer {
         let Some(w) = self.wanted.get_mut(&chunk) else { return false };
         w.asked.remove(&node);
         if matches!(outcome, Outcome::Came { .. }) {
+            // A repeat may succeed after the first request has failed.
+            if w.repeats > 0 {
+                self.queue.retain(|queued| *queued != chunk);
+            }
             self.wanted.remove(&chunk);
             return true;
         }
@@ -290,6 +311,20 @@ mod tests {
         let mut t = Transfer::new(chunks(1), (1..=3).map(n));
         let asked = [1000, 2000, 3999, 4000].map(|ms| t.poll_request(Timestamp(ms)).map(|(node, _)| node));
         assert_eq!(asked, [Some(n(1)), Some(n(2)), None, Some(n(3))]);
+    }
+
+    #[test]
+    fn the_only_source_is_asked_again_for_a_lost_chunk() {
+        let mut t = Transfer::new(chunks(1), [n(1)]);
+        let asked = [1000, 2999, 3000, 6999, 7000, 15_000, 60_000].map(|ms| t.poll_request(Timestamp(ms)).is_some());
+        assert_eq!(asked, [true, false, true, false, true, true, false]);
+        assert!(!t.handle(n(1), chunks(1)[0], Outcome::Failed) && t.handle(n(1), chunks(1)[0], FAST) && t.is_done());
+
+        let mut t = Transfer::new(chunks(2), [n(1)]);
+        let first = due(&mut t);
+        assert_eq!(due_at(&mut t, LATER), [], "two chunks may share a thin link");
+        t.handle(n(1), first[1].1, FAST);
+        assert_eq!(due_at(&mut t, LATER), [first[0]]);
     }
 
     #[test]

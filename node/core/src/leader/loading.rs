@@ -12,6 +12,10 @@ use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::DeltaManifest;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
+
+/// How long a trainer waits for an optimizer state whose holders are gone.
+const HOLDERS_AWAITED_S: u32 = 3;
 
 /// A job's trainer.
 pub(super) struct LoadedTrainer {
@@ -99,14 +103,24 @@ pub(super) async fn load_trainer(
         let found = state.optimizer_state.as_ref().filter(|(version, _)| job.reaches_back_to(*version, state.version));
         let Some((version, m)) = found else { return Ok(None) };
         // Moments some versions old are better than none; they must not keep a model from training.
-        Ok(match blobs.open(m, &with_holders(&state.optimizer_holders)).await {
+        let sources = with_holders(&state.optimizer_holders);
+        let is_optional = !has_adapters || adapters.is_some();
+        let opened = tokio::select! {
+            biased;
+            opened = blobs.open(m, &sources) => opened,
+            () = all_gone(leader, &state.optimizer_holders), if is_optional => {
+                tracing::warn!(model = %leader.model, %version, "optimizer starts without its moments, whose holders are gone");
+                return Ok(None);
+            }
+        };
+        Ok(match opened {
             Ok(files) => {
                 let behind = state.version.steps().saturating_sub(version.steps());
                 tracing::info!(model = %leader.model, %version, behind, "the optimizer continues from its stored state");
                 Some(files)
             }
             // Steps of former releases have their adapters there alone.
-            Err(cause) if has_adapters && adapters.is_none() => {
+            Err(cause) if !is_optional => {
                 return Err(TermError::Adapters { version: *version, cause });
             }
             Err(e) => {
@@ -124,6 +138,16 @@ pub(super) async fn load_trainer(
     let loaded = start_trainer(leader, (state, job), &config, (weights, optimizer_state, reference)).await?;
     leader.doing(loading);
     Ok(loaded)
+}
+
+/// Returns once none of `holders` has been live for some seconds. A fetch would wait a minute for each of them.
+async fn all_gone(leader: &Leader, holders: &[NodeId]) {
+    let mut gone_s = 0;
+    while gone_s < HOLDERS_AWAITED_S {
+        tokio::time::sleep(Duration::from_secs(1)).await;
+        let is_live = |holder: &NodeId| leader.context.services.membership.is_live(*holder);
+        gone_s = if holders.is_empty() || holders.iter().any(is_live) { 0 } else { gone_s + 1 };
+    }
 }
 
 /// A trainer that only computes parts, and so needs no optimizer state. The base of its adapters is the reference policy.
