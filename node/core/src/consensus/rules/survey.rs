@@ -86,7 +86,12 @@ impl Survey {
         };
         // The wait is for voters that may come back. Where an owner shut a majority out, nobody can.
         let asked = asked || self.voters.difference(&self.outcasts).count() < majority(self.voters.len());
+        let known = answered().map(|(_, s)| s.branch.generation).max().unwrap_or_default();
         if !asked {
+            // A majority that has trained on meanwhile needs a generation above this one to take it back in.
+            if known.max(self.own.branch.generation) >= u8::MAX - 1 {
+                return wait("the model's last generation is opened only by `starling group reopen`");
+            }
             // They are not lost, and may be a majority that trains on. One of two branches would be set aside later.
             if !self.of_other_protocol.is_empty() {
                 let voters: Vec<String> = self.of_other_protocol.iter().map(NodeId::short).collect();
@@ -117,7 +122,6 @@ impl Survey {
                 best.short()
             ));
         }
-        let known = answered().map(|(_, s)| s.branch.generation).max().unwrap_or_default();
         Decision::Open { survivors: everyone().count(), known }
     }
 }
