@@ -111,7 +111,7 @@ impl ModelId {
     /// Whether both ids are known, and belong to different models.
     #[must_use]
     pub fn differ(a: Option<Self>, b: Option<Self>) -> bool {
-        a.zip(b).is_some_and(|(a, b)| a != b)
+        a.zip(b).is_some_and(|(a, b)| a != b) && !crate::planted::has(crate::planted::Bug::TakeNameForModel)
     }
 }
 

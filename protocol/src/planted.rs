@@ -66,11 +66,13 @@ pub enum Bug {
     IgnoreTraining,
     /// The newest weights of a branch that ends are not set aside.
     SetNothingAside,
+    /// Nodes take two models of one name for the same.
+    TakeNameForModel,
 }
 
 impl Bug {
     /// Every bug, in the order of definition.
-    pub const ALL: [Self; 30] = [
+    pub const ALL: [Self; 31] = [
         Self::AcknowledgeBeforePersist,
         Self::SkipFencing,
         Self::ConsumeBeforeCommit,
@@ -101,6 +103,7 @@ impl Bug {
         Self::AskVolunteersForParts,
         Self::IgnoreTraining,
         Self::SetNothingAside,
+        Self::TakeNameForModel,
     ];
 }
 

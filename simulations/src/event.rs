@@ -184,6 +184,8 @@ pub enum Event {
     },
     /// A stranger was asked for a completion whose draws no trainer can repeat.
     AskedUncheckable { node: NodeIx },
+    /// A trainer got tokens that another model had sampled.
+    TrainedOnForeign { node: NodeIx, model: ModelName, tokens: usize },
     /// A leader's trainer has added up the gradient of a shared step.
     Summed {
         node: NodeIx,
@@ -228,6 +230,21 @@ pub enum Gauge {
 }
 
 impl Event {
+    /// The model's name in an event that has it from a node. Engines and trainers tell their model by its files instead.
+    pub(crate) fn model_as_named(&mut self) -> Option<&mut ModelName> {
+        match self {
+            Self::Leads { model, .. }
+            | Self::Voters { model, .. }
+            | Self::Decided { model, .. }
+            | Self::Applied { model, .. }
+            | Self::Entered { model, .. }
+            | Self::SetAside { model, .. }
+            | Self::Granted { model, .. }
+            | Self::Sealed { model, .. } => Some(model),
+            _ => None,
+        }
+    }
+
     /// The event's node.
     #[must_use]
     pub fn node(&self) -> Option<NodeIx> {
@@ -237,6 +254,7 @@ impl Event {
             | Self::Crashed { node, .. }
             | Self::Trained { node, .. }
             | Self::AskedUncheckable { node }
+            | Self::TrainedOnForeign { node, .. }
             | Self::Summed { node, .. }
             | Self::AskedForParts { node }
             | Self::Leads { node, .. }

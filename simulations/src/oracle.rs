@@ -261,6 +261,7 @@ impl Oracle {
             | Event::Released { .. }
             | Event::Trained { .. }
             | Event::AskedUncheckable { .. }
+            | Event::TrainedOnForeign { .. }
             | Event::Summed { .. }
             | Event::AskedForParts { .. }
             | Event::Gauge { .. }

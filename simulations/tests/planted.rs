@@ -16,7 +16,7 @@ const LIE_SEEDS: u64 = 3;
 /// A bug, the scenario that shows it, and words from the name of the property that it breaks.
 ///
 /// Scenarios that are not in the library are made for their bug.
-const CASES: [(Bug, &str, &str); 30] = [
+const CASES: [(Bug, &str, &str); 31] = [
     (Bug::AcknowledgeBeforePersist, "calm", "I4"),
     (Bug::SkipFencing, CUT_WHILE_TRAINING, "I6"),
     (Bug::ConsumeBeforeCommit, "calm", "I3"),
@@ -47,6 +47,7 @@ const CASES: [(Bug, &str, &str); 30] = [
     (Bug::AskVolunteersForParts, "shared-steps", "every part once"),
     (Bug::IgnoreTraining, "greater-line", "I14"),
     (Bug::SetNothingAside, "greater-line", "I14"),
+    (Bug::TakeNameForModel, "drawn-twins", "its own model"),
 ];
 
 const LONG_TAILS: &str = r#"

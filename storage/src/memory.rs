@@ -12,21 +12,21 @@ use std::sync::Arc;
 type Table = BTreeMap<Vec<u8>, Vec<u8>>;
 
 /// The value of a key before an unsynced write.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 struct Before {
     family: Family,
     key: Vec<u8>,
     value: Option<Vec<u8>>,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct File {
     content: Arc<Vec<u8>>,
     /// Whether it was renamed since its last write.
     is_durable: bool,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 struct Inner {
     files: BTreeMap<String, File>,
     tables: BTreeMap<Family, Table>,
@@ -53,6 +53,14 @@ impl MemoryStore {
     /// Loses power: all writes since the last synced one are gone.
     pub fn crash(&self) {
         self.crash_keeping(0);
+    }
+
+    /// A copy of the disk, as a backup or a snapshot of a virtual machine makes it.
+    #[must_use]
+    pub fn snapshot(&self) -> Self {
+        let copy = Self { inner: Mutex::new(Inner { capacity_bytes: None, is_full: false, ..self.lock().clone() }) };
+        copy.crash();
+        copy
     }
 
     /// Loses power after the disk got hold of the first `writes` of the unsynced writes, as may happen; the

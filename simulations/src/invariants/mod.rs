@@ -17,6 +17,7 @@ mod i8_never_back;
 mod i9_one_lease;
 mod named_waits;
 mod own_episodes;
+mod own_tokens;
 mod parts_once;
 mod second_replica;
 mod steps_go_on;
@@ -119,6 +120,7 @@ pub fn all(scenario: &Scenario, seed: u64) -> Vec<Box<dyn Invariant>> {
         Box::new(i14_training_kept::TrainingKept::default()),
         Box::new(own_episodes::OwnEpisodes { strangers }),
         Box::new(checked_tokens::CheckedTokens),
+        Box::new(own_tokens::OwnTokens),
         Box::new(parts_once::PartsOnce),
         Box::new(second_replica::SecondReplica::new(scenario)),
         Box::new(ends_together::EndsTogether::default()),

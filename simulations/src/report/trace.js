@@ -193,6 +193,7 @@ function words(e) {
     case 'acknowledged': return `${who} is told that rollout ${id} is safe: held by ${list(e.holders)} (${e.promised} promised)`;
     case 'served': return `${who}'s engine takes version ${num(e.version)} of ${e.model}, weights ${short(e.weights)}`;
     case 'trained': return `${who} trained on ${count(e.tokens)} tokens; of strangers', ${count(e.passed)} passed and ${count(e.refused)} were refused`;
+    case 'trained_on_foreign': return `${who} trained ${e.model} on ${e.tokens} tokens of another model`;
     case 'asked_uncheckable': return `${who} was asked for a completion that cannot be checked`;
     case 'summed': return `${who} added up the gradient of ${count(e.tokens)} tokens in a shared step`;
     case 'asked_for_parts': return `${who}, a stranger, was asked for parts of a gradient`;

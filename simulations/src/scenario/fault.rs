@@ -78,6 +78,10 @@ pub enum FaultKind {
         /// Whether the node's key survives the loss of the disk: the node comes back under its old identity, without
         /// the data that it promised to keep.
         key_kept: bool,
+        /// Whether the power fails in the middle of writing, so that only some of the unsynced writes are lost.
+        torn: bool,
+        /// The node comes back with a copy of its disk that is this old.
+        restored: Option<Duration>,
         /// Time until the node is back; `None`: never.
         away: Option<Duration>,
     },
@@ -116,6 +120,8 @@ pub enum FaultKind {
         nodes: Vec<Select>,
         /// Number of values.
         values: u32,
+        /// Whether only files are hit, which hold weights and optimizer states.
+        files: bool,
     },
     /// The wall clock jumps.
     ClockJump {

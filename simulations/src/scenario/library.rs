@@ -9,6 +9,7 @@ pub const ALL: &[(&str, &str)] = &[
     ("distant-voters", include_str!("../../scenarios/distant-voters.toml")),
     ("drawn", include_str!("../../scenarios/drawn.toml")),
     ("drawn-five", include_str!("../../scenarios/drawn-five.toml")),
+    ("drawn-twins", include_str!("../../scenarios/drawn-twins.toml")),
     ("leader-isolated", include_str!("../../scenarios/leader-isolated.toml")),
     ("leader-cut-twice", include_str!("../../scenarios/leader-cut-twice.toml")),
     ("leader-muted", include_str!("../../scenarios/leader-muted.toml")),

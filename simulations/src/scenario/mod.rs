@@ -98,6 +98,9 @@ pub struct NodeGroup {
     /// Whether the nodes are missing at the start: a `join` fault starts them.
     #[serde(default)]
     pub absent: bool,
+    /// Whether the nodes are cut off during the setup, and create a model of their own under the first model's name.
+    #[serde(default)]
+    pub twin: bool,
     /// Whether they have a say.
     #[serde(default, rename = "standing")]
     pub admission: Admission,
@@ -450,7 +453,7 @@ impl Scenario {
     #[must_use]
     pub fn helps(&self, name: &str, group: &NodeGroup) -> bool {
         let counts = group.admission == Admission::Invited || self.job.strangers == StrangersWork::Trusted;
-        counts && !self.liars.iter().any(|liar| liar.nodes.contains(name))
+        counts && !group.twin && !self.liars.iter().any(|liar| liar.nodes.contains(name))
     }
     /// The device class of a group.
     #[must_use]

@@ -25,13 +25,14 @@ pub fn faults(scenario: &Scenario, seed: u64) -> Vec<Fault> {
 fn drawn(scenario: &Scenario, rng: &mut ChaCha8Rng) -> Vec<Fault> {
     let end = scenario.duration.as_secs_f64();
     let n = rng.random_range(2..=6);
-    let mut disk_lost = false;
+    // A server that starts anew may join either of two models of one name, and the checkers expect it in its first.
+    let mut disk_lost = scenario.nodes.iter().any(|group| group.twin);
     let mut faults = Vec::with_capacity(n + 1);
     // A quorum may only be lost for good if its survivors can continue without it.
     if scenario.generation_after.is_some() && rng.random_bool(0.6) {
         faults.extend(lost_quorum(scenario, rng, end));
         // Then only the survivors' disks have the data: one more lost disk may lose the model, which breaks no promise.
-        disk_lost = !faults.is_empty();
+        disk_lost |= !faults.is_empty();
     }
     for _ in 0..n {
         let at = Duration::from_secs_f64(rng.random_range(0.1..0.8) * end);
@@ -43,14 +44,19 @@ fn drawn(scenario: &Scenario, rng: &mut ChaCha8Rng) -> Vec<Fault> {
                 4..7 => {
                     // More than `replication - 1` lost disks may lose rollouts without breaking a promise, so a run
                     // loses one.
-                    let lost = !disk_lost && scenario.job.replication > 1 && rng.random_bool(0.15);
-                    disk_lost |= lost;
+                    let may_lose = !disk_lost && scenario.job.replication > 1;
+                    let lost = may_lose && rng.random_bool(0.15);
+                    let restored = (may_lose && !lost && rng.random_bool(0.2)).then(|| at.mul_f64(rng.random()));
+                    disk_lost |= lost || restored.is_some();
+                    let power_loss = lost || rng.random_bool(0.6);
                     FaultKind::Crash {
                         nodes: vec![victim(scenario, rng)],
-                        power_loss: lost || rng.random_bool(0.6),
+                        power_loss,
                         disk_lost: lost,
                         // Half of the operators have a backup of the key.
                         key_kept: lost && rng.random_bool(0.5),
+                        torn: power_loss && rng.random_bool(0.5),
+                        restored,
                         away: Some(Duration::from_secs_f64(rng.random_range(0.2..15.0))),
                     }
                 }
@@ -94,6 +100,8 @@ fn lost_quorum(scenario: &Scenario, rng: &mut ChaCha8Rng, end: f64) -> Option<Fa
         power_loss: rng.random_bool(0.5),
         disk_lost: false,
         key_kept: false,
+        torn: false,
+        restored: None,
         away: None,
     };
     Some(Fault { at: Duration::from_secs_f64(rng.random_range(0.15..0.5) * end), lasts: None, kind })
@@ -132,7 +140,7 @@ fn node_fault(scenario: &Scenario, rng: &mut ChaCha8Rng) -> FaultKind {
         0 => FaultKind::DiskSlow { nodes, delay: Duration::from_millis(rng.random_range(5..500)) },
         1 => FaultKind::DiskFull { nodes },
         2 => FaultKind::DiskFails { nodes },
-        3 => FaultKind::DiskCorrupt { nodes, values: rng.random_range(1..4) },
+        3 => FaultKind::DiskCorrupt { nodes, values: rng.random_range(1..4), files: rng.random_bool(0.5) },
         4 => FaultKind::ClockJump { nodes, by_ms: rng.random_range(-120_000..120_000) },
         5 => FaultKind::ClockSkew { nodes, rate: rng.random_range(0.8..1.25) },
         _ => FaultKind::SlowDevice { nodes, factor: rng.random_range(2.0..20.0) },

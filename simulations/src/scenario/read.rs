@@ -330,7 +330,7 @@ impl Reader<'_> {
                 return self.problem(at, "slots", "expected at least 1, got 0");
             }
         }
-        let founds = |g: &NodeGroup| g.role.serves() && !g.absent && g.admission == Admission::Invited;
+        let founds = |g: &NodeGroup| g.role.serves() && !g.absent && !g.twin && g.admission == Admission::Invited;
         if !groups.iter().any(|g| founds(g.get_ref())) {
             let at = groups.first().map_or(0, |g| g.span().start);
             return self.problem(at, "role", "expected at least one invited server that is there from the start");

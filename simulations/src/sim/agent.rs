@@ -126,6 +126,9 @@ impl Runner {
     /// Begins an episode: of one model, or of the first one with the others that learn from it.
     fn begin(&mut self, assignments: Vec<Assignment>, done: &mpsc::Sender<EpisodeId>) {
         let (node, stop) = (self.node, CancellationToken::new());
+        if let Some(first) = assignments.iter().find(|a| a.model.as_str() == super::setup::FIRST_MODEL) {
+            self.recorder.note_model_of(node, self.client.core().models().id_of(&first.model));
+        }
         for a in &assignments {
             let (episode, model, term) = (a.episode, a.model.clone(), a.term);
             self.recorder.record(Event::Granted { node, episode, model, term });

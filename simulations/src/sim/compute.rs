@@ -7,6 +7,7 @@ use super::checks::{CLAIMED_LOGPROB, Checker, PICKED};
 use super::gpu::Gpu;
 use super::liar::Lies;
 use super::recorder::Recorder;
+use super::watermark::Watermark;
 use crate::event::{Event, NodeIx};
 use crate::scenario::{Device, Lie};
 use crate::throughput::Work;
@@ -150,7 +151,7 @@ impl Compute for SimCompute {
         start: TrainerStart,
         spec: &TrainerSpec,
     ) -> Result<Box<dyn StepTrainer>, ComputeError> {
-        model_of(config).map_err(ComputeError::External)?;
+        let model = model_of(config).map_err(ComputeError::External)?;
         let TrainerStart { weights, optimizer_state, .. } = start;
         let steps = match optimizer_state.map(|state| <[u8; 8]>::try_from(state.first())) {
             None => 0,
@@ -159,7 +160,7 @@ impl Compute for SimCompute {
         };
         let checker = Checker::new(spec);
         let inner = Arc::new(Mutex::new(TrainerState { weights: weights.base.first().to_vec(), steps, checker }));
-        Ok(Box::new(SimTrainer { compute: self.clone(), inner, life: Life::begin(&self.device) }))
+        Ok(Box::new(SimTrainer { compute: self.clone(), model, inner, life: Life::begin(&self.device) }))
     }
 
     fn can_share_steps(&self, _spec: &TrainerSpec) -> bool {
@@ -238,7 +239,7 @@ impl Engine for SimEngine {
         }
         self.queue.fetch_add(1, Ordering::Relaxed);
         let queued = Queued(self.queue.clone());
-        let served = self.weights.clone();
+        let (served, watermark) = (self.weights.clone(), Watermark::of(&self.model));
         let (compute, queue, life) = (self.compute.clone(), self.queue.clone(), self.life.clone());
         drop(spawn(async move {
             let _queued = queued;
@@ -299,6 +300,8 @@ impl Engine for SimEngine {
                 for _ in 0..burst.min(max - n) {
                     n += 1;
                     let mut token = draws.next(version);
+                    token.logprob = watermark.put_on(token.logprob);
+                    token.sampling_logprob = token.logprob;
                     if compute.as_volunteer.is_some() {
                         (token.logprob, token.sampling_logprob) = (CLAIMED_LOGPROB, CLAIMED_LOGPROB);
                         token.id = if picks && n == max { PICKED } else { token.id };
@@ -385,6 +388,7 @@ pub(super) struct TrainerState {
 #[derive(Clone)]
 pub(super) struct SimTrainer {
     pub(super) compute: SimCompute,
+    model: ModelName,
     pub(super) inner: Arc<Mutex<TrainerState>>,
     pub(super) life: Life,
 }
@@ -392,7 +396,10 @@ pub(super) struct SimTrainer {
 impl SimTrainer {
     /// Takes the time that the gradient of `samples` needs.
     pub(super) async fn take_time(&self, samples: &[Sample]) -> Result<(), ComputeError> {
-        let Self { compute, life, .. } = self;
+        let Self { compute, life, model, .. } = self;
+        if let tokens @ 1.. = Watermark::of(model).foreign_in(samples) {
+            compute.recorder.record(Event::TrainedOnForeign { node: compute.node, model: model.clone(), tokens });
+        }
         if Instant::now() < life.ready_at {
             sleep_until(life.ready_at).await;
         }

@@ -7,7 +7,7 @@ use starling_protocol::{Lineage, PolicyVersion, RolloutId};
 use starling_storage::FileOp;
 use starling_storage::schema::{hash_at_end, split_numbered_key, split_raft_meta_key};
 use starling_storage::steps::{self, StoredStep};
-use starling_storage::{Batch, Durability, Family, MemoryStore, Op, Store, StoreError, blobs, passes_on};
+use starling_storage::{Batch, Durability, Family, MemoryStore, Op, Store, StoreError, blobs, passes_on, rollouts};
 use std::fmt;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -36,6 +36,29 @@ impl SimDisk {
     pub(crate) fn lose_power(&self) {
         self.inner.crash();
     }
+    /// The machine loses power while it writes: `draw` chooses how many of the unsynced writes have reached the disk.
+    pub(crate) fn tear(&self, draw: impl FnOnce(usize) -> usize) {
+        self.inner.crash_keeping(draw(self.inner.unsynced_writes() + 1));
+    }
+    /// A copy of what is durable now.
+    pub(crate) fn snapshot(&self) -> Self {
+        Self { inner: self.inner.snapshot(), ..Self::new(self.node, self.recorder.clone()) }
+    }
+    /// Tells the checkers which rollouts the disk has, as they take those of a crashed one for lost.
+    pub(crate) fn record_rollouts(&self) {
+        let rows = self.inner.scan(Family::Rollouts, &[], None, usize::MAX).unwrap_or_default();
+        let is_intact = |id: &RolloutId| matches!(rollouts::get_rollout(&self.inner, *id), Ok(Some(_)));
+        for rollout in rows.iter().filter_map(|(key, _)| hash_at_end(key)).filter(is_intact) {
+            self.recorder.record(Event::Stored { node: self.node, rollout });
+        }
+        self.recorder.record(Event::Synced { node: self.node });
+    }
+    /// Tells the checkers in which branches a restored disk is.
+    pub(crate) fn record_branches(&self) {
+        for (key, value) in self.inner.scan(Family::RaftMeta, &[], None, usize::MAX).unwrap_or_default() {
+            self.record_branch(&key, &value, None);
+        }
+    }
     /// Makes bulk writes fail from now on, or succeed again.
     pub(crate) fn set_full(&self, full: bool) {
         self.inner.set_capacity_bytes(full.then_some(0));
@@ -44,16 +67,16 @@ impl SimDisk {
     pub(crate) fn set_failing(&self, fails: bool) {
         self.fails.store(fails, Ordering::Relaxed);
     }
-    /// Flips a bit in each of `values` stored rollouts, blobs and files, chosen by `draw`.
-    pub(crate) fn corrupt(&self, values: u32, mut draw: impl FnMut(usize) -> usize) {
+    /// Flips a bit in each of `values` stored rollouts, blobs and files, or only files, chosen by `draw`.
+    pub(crate) fn corrupt(&self, values: u32, only_files: bool, mut draw: impl FnMut(usize) -> usize) {
         for _ in 0..values {
             let mut all = Vec::new();
-            for family in [Family::Blobs, Family::Rollouts] {
+            for family in [Family::Blobs, Family::Rollouts].into_iter().filter(|_| !only_files) {
                 let rows = self.inner.scan(family, &[], None, usize::MAX).unwrap_or_default();
                 all.extend(rows.into_iter().filter(|(_, v)| !v.is_empty()).map(|(k, v)| (family, k, v)));
             }
             let files = self.inner.list_files().unwrap_or_default();
-            if all.is_empty() {
+            if all.is_empty() && files.is_empty() {
                 return;
             }
             let chosen = draw(all.len() + files.len());

@@ -89,6 +89,7 @@ fn is_of_an_episode(event: &Event) -> bool {
         | Event::Rotted { .. }
         | Event::Trained { .. }
         | Event::AskedUncheckable { .. }
+        | Event::TrainedOnForeign { .. }
         | Event::Summed { .. }
         | Event::AskedForParts { .. }
         | Event::Served { .. } => false,

@@ -22,6 +22,7 @@ mod recorder;
 mod setup;
 mod sharing;
 mod watcher;
+mod watermark;
 mod world;
 
 pub use kept::LeftOut;

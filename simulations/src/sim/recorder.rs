@@ -11,7 +11,7 @@ use crate::waits::Wait;
 use hashbrown::HashMap;
 use parking_lot::{Mutex, MutexGuard};
 use starling_memory_network::{Fate, MessageKind};
-use starling_protocol::{Hash, NodeId};
+use starling_protocol::{Hash, ModelId, NodeId};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
@@ -38,6 +38,9 @@ struct State {
     ids: HashMap<NodeId, NodeIx>,
     names: Names,
     strangers: BTreeSet<NodeIx>,
+    /// The twin of the first model, and the nodes that mean it by that model's name.
+    twin_model: Option<ModelId>,
+    at_twin: BTreeSet<NodeIx>,
     hasher: blake3::Hasher,
     /// Bytes that the hasher does not have yet.
     pending: Vec<u8>,
@@ -98,6 +101,12 @@ impl Recorder {
             ids,
             names,
             strangers: scenario.strangers(),
+            twin_model: None,
+            at_twin: (0..)
+                .zip(scenario.node_names())
+                .filter(|(_, (_, g))| scenario.nodes[*g].twin)
+                .map(|(ix, _)| NodeIx(ix))
+                .collect(),
             hasher: blake3::Hasher::new(),
             pending: Vec::with_capacity(PENDING_BYTES),
             events: 0,
@@ -165,6 +174,11 @@ impl Recorder {
         let state = &mut *self.lock();
         if let Event::Waits { reason: Some(reason), .. } = &mut event {
             *reason = state.names.reported(reason);
+        }
+        if event.node().is_some_and(|node| state.at_twin.contains(&node))
+            && let Some(model) = event.model_as_named().filter(|model| model.as_str() == super::setup::FIRST_MODEL)
+        {
+            *model = super::setup::twin_name(model);
         }
         state.events += 1;
         state.pending.extend_from_slice(&at.as_nanos().to_le_bytes());
@@ -238,6 +252,19 @@ impl Recorder {
             longest_wait,
             throughput: std::mem::take(&mut state.meter).finish(),
         }
+    }
+
+    pub(crate) fn set_twin_model(&self, id: Option<ModelId>) {
+        self.lock().twin_model = id;
+    }
+
+    /// Notes which model a client means by the first model's name: the first that it has heard of since its start.
+    pub(crate) fn note_model_of(&self, node: NodeIx, id: Option<ModelId>) {
+        let state = &mut *self.lock();
+        match state.twin_model {
+            Some(twin) if id == Some(twin) => state.at_twin.insert(node),
+            _ => state.twin_model.is_some() && state.at_twin.remove(&node),
+        };
     }
 }
 

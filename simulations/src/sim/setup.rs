@@ -21,12 +21,19 @@ use tokio::time::sleep;
 
 /// Tasks of a job.
 pub(crate) const TASKS: u32 = 64;
+/// The model that may have a twin.
+pub(crate) const FIRST_MODEL: &str = "model-1";
 /// Pause before the operator tries again.
 const RETRY: Duration = Duration::from_millis(500);
 
 /// Names of a scenario's models.
 pub(crate) fn model_names(job: &Job) -> Vec<ModelName> {
     (1..=job.models).filter_map(|i| ModelName::new(format!("model-{i}")).ok()).collect()
+}
+
+/// The name by which the checkers know the twin of `model`. The nodes know both by one name.
+pub(crate) fn twin_name(model: &ModelName) -> ModelName {
+    ModelName::new(format!("{model}-twin")).unwrap_or_else(|_too_long| model.clone())
 }
 
 /// The task set of every job.
@@ -38,23 +45,27 @@ pub(crate) fn task_file() -> Vec<u8> {
 /// machine does not give up.
 pub(crate) async fn submit(
     (core, of_node): (Arc<NodeCore>, NodeScope),
-    model: ModelName,
+    (model, is_twin): (ModelName, bool),
     job: Arc<Job>,
     seed: u64,
     recorder: Recorder,
 ) {
     let mut weights = vec![0; job.weights_kib as usize * 1024];
     let mut h = blake3::Hasher::new();
-    h.update(model.as_str().as_bytes());
+    let recorded_as = if is_twin { twin_name(&model) } else { model.clone() };
+    h.update(recorded_as.as_str().as_bytes());
     h.finalize_xof().fill(&mut weights);
-    recorder.first_weights(model.clone(), hash_of_weights(&weights));
-    let files = BTreeMap::from([("config.json".to_owned(), config_of(&model))]);
+    recorder.first_weights(recorded_as.clone(), hash_of_weights(&weights));
+    let files = BTreeMap::from([("config.json".to_owned(), config_of(&recorded_as))]);
     while core.models().get(&model).is_none_or(|a| a.leader.is_none()) {
         // The tasks that the node starts for the model must end when the node crashes.
         if let Err(why) = of_node.run(create(&core, &model, &weights, files.clone())).await {
             tracing::debug!(%model, why = why.to_string(), "the model is not created yet");
         }
         sleep(RETRY).await;
+    }
+    if is_twin {
+        recorder.set_twin_model(core.models().id_of(&model));
     }
     let train = loop {
         let Ok(manifest) = core.blobs().put(task_file()).await else {
@@ -85,7 +96,9 @@ pub(crate) async fn submit(
             sleep(RETRY).await;
         }
     }
-    recorder.job_begins(model);
+    if !is_twin {
+        recorder.job_begins(model);
+    }
 }
 
 async fn create(

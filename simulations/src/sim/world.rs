@@ -1,5 +1,6 @@
 //! The run itself: its phases, its queue of faults, and its end.
 
+use super::disk::SimDisk;
 use super::faults::{self, Cut, CutSet, Cuts};
 use super::liar::{self, Lies};
 use super::node::{Around, Lost, SimNode};
@@ -9,7 +10,7 @@ use super::setup;
 use crate::event::{Event, NodeIx};
 use crate::invariants::End;
 use crate::scenario::plan;
-use crate::scenario::{Admission, Fault, FaultKind, LinkBehaviour, Mode, Scenario, Session};
+use crate::scenario::{Fault, FaultKind, LinkBehaviour, Mode, Scenario, Session};
 use rand::{RngExt, SeedableRng};
 use rand_chacha::ChaCha8Rng;
 use starling_core::NodeCore;
@@ -43,6 +44,8 @@ const LOOK: Duration = Duration::from_millis(250);
 enum Action {
     Begin(usize),
     End(usize),
+    /// The disks are copied, of which this fault will restore some.
+    Copy(usize),
     /// A flapping split begins or ends.
     Flap {
         fault: usize,
@@ -89,6 +92,8 @@ pub(crate) struct World {
     effects: BTreeMap<usize, Effect>,
     /// The nodes that each running fault hits, for the event of its end.
     hit: BTreeMap<usize, Vec<Vec<NodeIx>>>,
+    /// The copies of all disks, for each fault that has yet to restore some.
+    copies: BTreeMap<usize, Vec<Arc<SimDisk>>>,
     safety_from: Instant,
     operators: Vec<NodeScope>,
     records: Arc<SharedRecords>,
@@ -172,6 +177,7 @@ impl World {
             cuts: Cuts::default(),
             effects: BTreeMap::new(),
             hit: BTreeMap::new(),
+            copies: BTreeMap::new(),
             safety_from: start,
             operators: Vec::new(),
             records: Arc::default(),
@@ -186,8 +192,16 @@ impl World {
     /// Runs to the end, or to the first violation.
     pub(crate) async fn run(mut self) -> Ended {
         self.set_links();
+        let (twins, others) = self.nodes.iter().map(|n| n.ix).partition(|ix| self.nodes[ix.0 as usize].group.twin);
+        let apart = CutSet::Between(vec![twins, others]);
+        let has_twins = self.nodes.iter().any(|n| n.group.twin);
+        let cut = has_twins.then(|| self.cuts.cut(&apart, &self.nodes, &self.network));
         self.start_all().await;
-        self.set_up().await;
+        self.set_up(false).await;
+        if let Some(cut) = cut {
+            self.set_up(true).await;
+            self.cuts.heal(cut, &apart, &self.nodes, &self.network);
+        }
         self.safety().await;
         let healed_at = self.recorder.now();
         let steps_at_heal = self.recorder.oracle(|o| o.counts.steps);
@@ -301,9 +315,10 @@ impl World {
         }
     }
 
-    async fn set_up(&mut self) {
-        let founds = |n: &&SimNode| n.group.role.serves() && n.is_up() && n.group.admission == Admission::Invited;
-        let server = self.nodes.iter().find(founds).map(|n| n.ix);
+    /// Creates the models and their jobs, or with `is_twin` a namesake of the first one.
+    async fn set_up(&mut self, is_twin: bool) {
+        let serves = |n: &&SimNode| n.group.role.serves() && n.is_up() && n.group.twin == is_twin;
+        let server = self.nodes.iter().filter(serves).find(|n| n.is_invited()).map(|n| n.ix);
         if self.scenario.mode == Mode::Membership {
             let deadline = Instant::now() + SETUP_MAX;
             while !self.all_know_all() && Instant::now() < deadline {
@@ -313,17 +328,17 @@ impl World {
         }
         let server = server.map(|s| &self.nodes[s.0 as usize]);
         let Some((core, of_node)) = server.and_then(|s| s.core().cloned().zip(s.scope().cloned())) else { return };
-        let servers = self.nodes.iter().filter(|n| n.is_up() && n.group.role.serves()).count();
+        let servers = self.nodes.iter().filter(serves).count();
         let deadline = Instant::now() + SETUP_MAX;
         // A model's group consists of the servers that its creator knows.
         while core.membership().live_servers().len() < servers && Instant::now() < deadline {
             self.pause(LOOK).await;
         }
         let scope = NodeScope::new(self.seed);
-        let submissions = self.models.iter().map(|model| {
+        let submissions = self.models.iter().take(if is_twin { 1 } else { usize::MAX }).map(|model| {
             let submit = setup::submit(
                 (core.clone(), of_node.clone()),
-                model.clone(),
+                (model.clone(), is_twin),
                 self.job.clone(),
                 self.seed,
                 self.recorder.clone(),
@@ -348,6 +363,9 @@ impl World {
     async fn safety(&mut self) {
         self.safety_from = Instant::now();
         for i in 0..self.faults.len() {
+            if let FaultKind::Crash { restored: Some(age), .. } = self.faults[i].kind {
+                self.at(self.faults[i].at.saturating_sub(age), Action::Copy(i));
+            }
             self.at(self.faults[i].at, Action::Begin(i));
         }
         for (i, liar) in self.scenario.clone().liars.iter().enumerate() {
@@ -383,6 +401,9 @@ impl World {
         match action {
             Action::Begin(i) => self.begin(i).await,
             Action::End(i) => self.finish_fault(i),
+            Action::Copy(i) => {
+                self.copies.insert(i, self.nodes.iter().map(|node| Arc::new(node.disk.snapshot())).collect());
+            }
             Action::Flap { fault, cut } => self.flap(fault, cut),
             Action::Churn { fault, node, leaves } => self.churn(fault, node, leaves).await,
             Action::Restart(node) => {
@@ -514,15 +535,29 @@ impl World {
                 nodes.iter().for_each(|node| self.ail(&fault.kind, *node, true));
                 self.cut(i, faults::isolated(&nodes, self.nodes.len()), vec![nodes]);
             }
-            FaultKind::Crash { nodes, power_loss, disk_lost, key_kept, away } => {
+            FaultKind::Crash { nodes, power_loss, disk_lost, key_kept, torn, restored, away } => {
                 let nodes = self.nodes_of(nodes);
                 self.record_fault(i, vec![nodes.clone()]);
                 let lost = match (disk_lost, key_kept) {
+                    (false, _) if restored.is_some() => Lost::Disk,
                     (false, _) => Lost::Nothing,
                     (true, true) => Lost::Disk,
                     (true, false) => Lost::DiskAndKey,
                 };
-                self.crash(&nodes, *power_loss, lost);
+                let running: Vec<_> = nodes.iter().copied().filter(|ix| self.nodes[ix.0 as usize].is_up()).collect();
+                let is_torn = *torn && lost == Lost::Nothing;
+                for node in running.iter().filter(|_| is_torn) {
+                    self.nodes[node.0 as usize].disk.tear(|n| self.rng.random_range(0..n));
+                }
+                self.crash(&nodes, *power_loss || is_torn, lost);
+                let copies = self.copies.remove(&i).filter(|_| !disk_lost);
+                for ix in running.iter().map(|node| node.0 as usize).filter(|_| is_torn || copies.is_some()) {
+                    if let Some(copies) = &copies {
+                        self.nodes[ix].disk = copies[ix].clone();
+                        self.nodes[ix].disk.record_branches();
+                    }
+                    self.nodes[ix].disk.record_rollouts();
+                }
                 self.bring_back(&nodes, *away);
                 if away.is_none_or(|a| a >= NOTICED_WITHIN) {
                     self.undetected_since = Some(Instant::now());
@@ -590,9 +625,9 @@ impl World {
             FaultKind::DiskSlow { delay, .. } => node.set_disk_delay(if begins { *delay } else { Duration::ZERO }),
             FaultKind::DiskFull { .. } => node.disk.set_full(begins),
             FaultKind::DiskFails { .. } => node.disk.set_failing(begins),
-            FaultKind::DiskCorrupt { values, .. } if begins => {
+            FaultKind::DiskCorrupt { values, files, .. } if begins => {
                 let rng = &mut self.rng;
-                node.disk.corrupt(*values, |n| rng.random_range(0..n));
+                node.disk.corrupt(*values, *files, |n| rng.random_range(0..n));
             }
             FaultKind::ClockJump { by_ms, .. } if begins => node.clock.jump(*by_ms),
             FaultKind::ClockSkew { rate, .. } => node.clock.set_rate(if begins { *rate } else { 1.0 }),

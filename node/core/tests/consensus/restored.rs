@@ -5,23 +5,11 @@ use std::time::Duration;
 
 use starling_protocol::NodeId;
 use starling_protocol::record::Role;
-use starling_storage::{Batch, Durability, Family, MemoryStore, Store};
 use tokio::time::sleep;
 
 use super::support::*;
 
 const LIMIT: Duration = Duration::from_secs(30);
-
-fn copy_of(store: &MemoryStore) -> Arc<MemoryStore> {
-    let (copy, mut batch) = (MemoryStore::new(), Batch::new());
-    for family in Family::ALL {
-        for (key, value) in store.scan(family, &[], None, usize::MAX).unwrap() {
-            batch.put(family, key, value);
-        }
-    }
-    copy.write(batch, Durability::Synced).unwrap();
-    Arc::new(copy)
-}
 
 /// A group of `servers` that has committed a step, with its leader and a follower that has just lost that step.
 async fn with_restored_follower(seed: u64, servers: u8) -> (World, NodeId, NodeId) {
@@ -30,7 +18,7 @@ async fn with_restored_follower(seed: u64, servers: u8) -> (World, NodeId, NodeI
     let follower = world.nodes.keys().copied().find(|node| *node != leader).unwrap();
     world.groups(leader).propose(&model(), submit()).await.unwrap();
     sleep(Duration::from_secs(1)).await;
-    let backup = copy_of(&world.stores[&follower]);
+    let backup = Arc::new(world.stores[&follower].snapshot());
     world.groups(leader).propose(&model(), step(term, 1, &[1])).await.unwrap();
     world.until("the follower has the step", LIMIT, |w| w.state(follower).version.steps() == 1).await;
     sleep(Duration::from_secs(1)).await;

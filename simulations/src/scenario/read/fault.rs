@@ -21,14 +21,14 @@ const KEYS: [(&str, &[&str]); 21] = [
     ("flapping", &["for_s", "sides", "period_s"]),
     ("isolate", &["for_s", "nodes"]),
     ("degrade", &["for_s", "nodes", "loss", "latency_ms", "bandwidth_kib_s"]),
-    ("crash", &["nodes", "power_loss", "disk_lost", "key_kept", "away_s"]),
+    ("crash", &["nodes", "power_loss", "disk_lost", "key_kept", "torn", "restored_s", "away_s"]),
     ("churn", &["for_s", "nodes", "session", "mean_s", "away_s"]),
     ("mass_leave", &["nodes", "share", "away_s"]),
     ("join", &["nodes"]),
     ("disk_slow", &["for_s", "nodes", "delay_ms"]),
     ("disk_full", &["for_s", "nodes"]),
     ("disk_fails", &["for_s", "nodes"]),
-    ("disk_corrupt", &["nodes", "values"]),
+    ("disk_corrupt", &["nodes", "values", "files"]),
     ("clock_jump", &["nodes", "by_s"]),
     ("clock_skew", &["for_s", "nodes", "rate"]),
     ("slow_device", &["for_s", "nodes", "factor"]),
@@ -74,6 +74,12 @@ pub(super) struct RawFault {
     disk_lost: Option<bool>,
     #[serde(default)]
     key_kept: Option<bool>,
+    #[serde(default)]
+    torn: Option<bool>,
+    #[serde(default, deserialize_with = "maybe_seconds")]
+    restored_s: Option<Duration>,
+    #[serde(default)]
+    files: Option<bool>,
     #[serde(default)]
     loss: Option<f64>,
     #[serde(default)]
@@ -207,6 +213,8 @@ impl Reader<'_> {
                 power_loss: raw.power_loss.unwrap_or(false),
                 disk_lost: raw.disk_lost.unwrap_or(false),
                 key_kept: raw.key_kept.unwrap_or(false),
+                torn: raw.torn.unwrap_or(false),
+                restored: raw.restored_s,
                 away: raw.away_s,
             },
             "churn" => FaultKind::Churn {
@@ -238,7 +246,11 @@ impl Reader<'_> {
             },
             "disk_full" => FaultKind::DiskFull { nodes: nodes("nodes")? },
             "disk_fails" => FaultKind::DiskFails { nodes: nodes("nodes")? },
-            "disk_corrupt" => FaultKind::DiskCorrupt { nodes: nodes("nodes")?, values: raw.values.unwrap_or(1).max(1) },
+            "disk_corrupt" => FaultKind::DiskCorrupt {
+                nodes: nodes("nodes")?,
+                values: raw.values.unwrap_or(1).max(1),
+                files: raw.files.unwrap_or(false),
+            },
             "clock_jump" => {
                 let by =
                     need("by_s", raw.by_s, &|v| v != 0.0 && v.abs() <= 1e6, "seconds other than 0, within ±1000000")?;
@@ -292,6 +304,9 @@ impl Reader<'_> {
             ("power_loss", raw.power_loss.is_some()),
             ("disk_lost", raw.disk_lost.is_some()),
             ("key_kept", raw.key_kept.is_some()),
+            ("torn", raw.torn.is_some()),
+            ("restored_s", raw.restored_s.is_some()),
+            ("files", raw.files.is_some()),
             ("loss", raw.loss.is_some()),
             ("latency_ms", raw.latency_ms.is_some()),
             ("bandwidth_kib_s", raw.bandwidth_kib_s.is_some()),
