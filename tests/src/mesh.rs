@@ -167,6 +167,15 @@ impl TestMesh {
         self.nodes[i].start().await
     }
 
+    /// Starts node `i` again, on its folder and in another role.
+    ///
+    /// # Errors
+    /// As [`Self::start`].
+    pub async fn start_as(&mut self, i: usize, role: Role) -> anyhow::Result<()> {
+        self.nodes[i].role = role;
+        self.start(i).await
+    }
+
     /// SIGKILL to node `i`; returns when it is gone.
     ///
     /// # Errors

@@ -179,7 +179,7 @@ pub async fn starling_in<S: AsRef<std::ffi::OsStr>>(
 #[derive(Debug)]
 pub struct TestNode {
     name: String,
-    role: Role,
+    pub(crate) role: Role,
     data: PathBuf,
     log: PathBuf,
     /// `None` for the node that begins the mesh.

@@ -198,3 +198,57 @@ async fn two_models_of_one_name_train_apart_and_each_server_commands_its_own() -
     mesh.passed();
     Ok(())
 }
+
+#[tokio::test]
+async fn a_voter_that_is_restored_from_a_backup_catches_up_and_makes_a_quorum() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("restored")?;
+    for name in ["server-1", "server-2", "server-3"] {
+        mesh.add(name, Role::Server).await?;
+    }
+    mesh.add("client", Role::rust_agent(2)?).await?;
+    mesh.submit(0, &Job::tiny("restored", 100_000)).await?;
+    mesh.all_vote(LIMIT).await?;
+    let restored = (mesh.wait_for_leader().await? + 1) % 3;
+    let (store, backup) = (mesh[restored].data().to_owned(), mesh.root().join("backup"));
+    mesh.kill(restored)?;
+    ensure!(std::process::Command::new("cp").arg("-a").args([&store, &backup]).status()?.success());
+    mesh.start(restored).await?;
+    mesh.caught_up(restored, mesh.version().await + 3, LIMIT).await?;
+    mesh.kill(restored)?;
+    std::fs::remove_dir_all(&store)?;
+    std::fs::rename(&backup, &store)?;
+    mesh.start(restored).await?;
+    mesh.caught_up(restored, mesh.version().await + 3, LIMIT).await?;
+    mesh.all_vote(LIMIT).await?;
+    mesh.kill((restored + 1) % 3)?;
+    trains_on(&mesh, restored).await?;
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_advice_after_the_loss_of_the_only_server_leads_to_its_witness() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("only-witness")?;
+    mesh.add("server", Role::home(2)?).await?;
+    let witness = mesh.add("witness", Role::Witness).await?;
+    let ticket = mesh[witness].admin("/ticket").await?["ticket"].as_str().context("a ticket")?.to_owned();
+    mesh.submit(0, &Job::tiny("witnessed", 100_000)).await?;
+    until("the witness has some steps", LIMIT, async || match mesh.version_of(witness).await {
+        Ok(2..) => Ok(()),
+        other => Err(format!("{other:?}")),
+    })
+    .await?;
+    mesh.kill(0)?;
+    let new = mesh.add_with_ticket("new", Role::Server, Some(ticket)).await?;
+    let refusal = mesh[new].cli(&["group", "reopen", MODEL]).await?.stderr;
+    ensure!(refusal.contains("restart that with `--role server`"), "{refusal}");
+    mesh.stop(new).await?;
+    mesh.stop(witness).await?;
+    mesh.start_as(witness, Role::home(2)?).await?;
+    prints(&mesh[witness], "status", &["group reopen"]).await?;
+    let reopened = mesh[witness].cli_json(&["group", "reopen", MODEL]).await?;
+    ensure!(reopened["line"]["steps"].as_u64() >= Some(1), "{reopened}");
+    trains_on(&mesh, witness).await?;
+    mesh.passed();
+    Ok(())
+}
