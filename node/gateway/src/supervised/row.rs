@@ -52,33 +52,36 @@ impl<'a> Columns<'a> {
         Ok(Self(all))
     }
 
-    /// Spreadsheets often capitalize their headings. Those of a row that has a known form as it is stay as they are.
-    fn lowercase_if_unknown(&mut self) {
-        let has_form = |has: &dyn Fn(&str) -> bool| {
-            has("messages")
-                || has("conversations")
-                || has("prompt") && has("completion")
-                || has("instruction") && has("output")
-        };
-        if !has_form(&|name| self.has(name))
-            && has_form(&|name| self.0.iter().any(|(own, _)| own.eq_ignore_ascii_case(name)))
-        {
-            self.0.iter_mut().for_each(|(name, _)| name.make_ascii_lowercase());
-        }
+    /// Spreadsheets often capitalize their headings, so any letter case counts unless the exact name is there too.
+    fn position(&self, name: &str) -> Option<usize> {
+        let exact = self.0.iter().position(|(own, _)| own == name);
+        exact.or_else(|| self.0.iter().position(|(own, _)| own.eq_ignore_ascii_case(name)))
     }
 
     fn has(&self, name: &str) -> bool {
-        self.0.iter().any(|(own, _)| own == name)
+        self.position(name).is_some()
     }
 
     /// The first of `names` that has a value. A table's cell may be empty.
     fn first_of(&self, names: &[&'static str]) -> Option<&'static str> {
-        names.iter().copied().find(|name| self.0.iter().any(|(own, value)| own == name && value.get() != "\"\""))
+        names.iter().copied().find(|name| self.position(name).is_some_and(|at| self.0[at].1.get() != "\"\""))
     }
 
     fn take(&mut self, name: &str) -> Result<Value, TranscriptError> {
-        let Some(at) = self.0.iter().position(|(own, _)| own == name) else { return Ok(Value::Null) };
+        let Some(at) = self.position(name) else { return Ok(Value::Null) };
         serde_json::from_str(self.0.remove(at).1.get()).map_err(|e| TranscriptError::Refused(format!("`{name}`: {e}")))
+    }
+
+    /// The messages in a column, or else its value.
+    fn messages(&mut self, name: &str) -> Result<Result<Vec<Value>, Value>, TranscriptError> {
+        let value = self.take(name)?;
+        if value.as_str().is_some_and(|text| text.starts_with("[{'") && text.contains("'role': '")) {
+            return Err(TranscriptError::Refused(format!(
+                "`{name}`: expected messages in JSON, got them as Python prints them, which `to_csv` does; save the table \
+                 with to_json(…, orient=\"records\", lines=True) or to_parquet"
+            )));
+        }
+        Ok(messages_in(value))
     }
 
     fn text(&mut self, name: &str) -> Result<String, TranscriptError> {
@@ -133,13 +136,12 @@ impl Row {
     /// [`TranscriptError`] for a row in no such form, or without an assistant's message.
     pub fn read(line: &str) -> Result<Self, TranscriptError> {
         let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
-        columns.lowercase_if_unknown();
         let mut differs = |difference| notes.insert(Note::UnlikeTrl(difference));
         let (mut messages, mut given) = if let Some(name) = columns.first_of(&["messages", "conversations"]) {
-            let messages = messages_in(columns.take(name)?);
+            let messages = columns.messages(name)?;
             (messages.map_err(|got| TranscriptError::value(name, "a list of messages", &got))?, 0)
         } else if columns.has("prompt") && columns.has("completion") {
-            match (messages_in(columns.take("prompt")?), messages_in(columns.take("completion")?)) {
+            match (columns.messages("prompt")?, columns.messages("completion")?) {
                 (Ok(prompt), Ok(completion)) => {
                     let given = prompt.len();
                     ([prompt, completion].concat(), given)
@@ -214,12 +216,12 @@ impl Row {
         let (mut columns, mut notes) = (Columns::of(line)?, BTreeSet::new());
         let images = takes_images.then(|| image_column(line)).flatten();
         let images = images.map(|name| check_images(name, &columns.take(name)?)).transpose()?.unwrap_or(0);
-        let content = match columns.take("prompt")? {
-            prompt @ Value::String(_) if images > 0 => {
+        let content = match columns.messages("prompt")? {
+            Err(prompt @ Value::String(_)) if images > 0 => {
                 return Err(TranscriptError::value("prompt", "messages in a row with images", &prompt));
             }
-            Value::String(prompt) => Content::Text { prompt, completion: String::new(), is_truncated: false },
-            Value::Array(mut messages) => {
+            Err(Value::String(prompt)) => Content::Text { prompt, completion: String::new(), is_truncated: false },
+            Ok(mut messages) => {
                 if takes_images {
                     place_images(&mut messages, images)?;
                 }
@@ -231,7 +233,7 @@ impl Row {
                     json!({ "model": "", "messages": messages, "tools": tools, "chat_template_kwargs": variables });
                 Content::Chat { body: body.to_string(), answers: Vec::new() }
             }
-            _ => return Err(TranscriptError::NoPrompt(columns.names())),
+            Err(_) => return Err(TranscriptError::NoPrompt(columns.names())),
         };
         notes.retain(|note| matches!(note, Note::UnusedKey(_)));
         notes.extend((images > 0).then_some(Note::ImagesNotCounted));

@@ -161,11 +161,18 @@ pub(super) fn ensure_one_task(object: &str) -> anyhow::Result<()> {
     let lenient = |(name, raw): (String, &RawValue)| (name, serde_json::from_str(raw.get()).unwrap_or_default());
     let fields: Map<String, Value> = starling_protocol::task_line::columns(object)?.into_iter().map(lenient).collect();
     ensure!(!fields.is_empty(), "expected tasks, got an empty object");
-    let are_columns = fields.values().all(|value| value.get("0").is_some());
+    let is_index = |cells: &Map<String, Value>| !cells.is_empty() && cells.keys().all(|key| key.parse::<i64>().is_ok());
+    let is_message = |item: &Value| item.get("role").or_else(|| item.get("from")).is_some();
+    let column_len = |value: &Value| value.as_array().filter(|cells| !cells.iter().any(is_message)).map(Vec::len);
+    let rows = fields.values().next().and_then(column_len).filter(|rows| *rows > 1);
+    let are_columns = fields.values().all(|value| value.as_object().is_some_and(is_index))
+        || rows.is_some() && fields.len() > 1 && fields.values().all(|value| column_len(value) == rows);
     // A conversation is a list of objects, too.
     let is_task = |item: &Value| item.is_object() && item.get("role").is_none();
     // Beside a prompt, a list of objects is a column, such as tools or test cases.
-    let is_row = ["prompt", "messages", "conversations"].iter().any(|name| fields.contains_key(*name));
+    let is_row = ["prompt", "messages", "conversations"]
+        .iter()
+        .any(|name| fields.keys().any(|key| key.eq_ignore_ascii_case(name)));
     let is_set = |value: &Value| value.as_array().is_some_and(|items| items.iter().any(is_task));
     let all = fields.iter().find(|(_, value)| are_columns || !is_row && is_set(value));
     if let Some((name, _)) = all {

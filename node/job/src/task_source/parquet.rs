@@ -49,7 +49,10 @@ pub(super) fn read(file: File, mut add: impl FnMut(Vec<(String, String)>) -> any
         for row in
             TreeBuilder::new().with_batch_size(ROWS_AT_ONCE).as_iter(group.metadata().schema_descr_ptr(), &group)?
         {
-            add(values::columns(&row?, group.metadata().schema_descr().root_schema()))?;
+            let mut columns = values::columns(&row?, group.metadata().schema_descr().root_schema());
+            // pandas stores its index in this column, but only after a shuffle or a filter.
+            columns.retain(|(name, _)| name != "__index_level_0__");
+            add(columns)?;
         }
     }
     Ok(())

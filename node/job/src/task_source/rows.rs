@@ -36,9 +36,9 @@ impl<'a, 'b> TaskLines<'a, 'b> {
         (self.out)(b"\n")
     }
 
-    /// Name of a task without an `id`: its position.
+    /// Name of a task without an `id`, in JSON: its position.
     fn name(&self) -> String {
-        format!("row-{:06}", self.tasks)
+        format!("\"row-{:06}\"", self.tasks)
     }
 
     /// A row whose values print as JSON. Its `id` comes first, and is its position unless it has a string or a number.
@@ -47,20 +47,19 @@ impl<'a, 'b> TaskLines<'a, 'b> {
         line: usize,
         row: impl IntoIterator<Item = (String, impl Display)>,
     ) -> anyhow::Result<()> {
-        let (mut id, mut rest) = (Value::from(self.name()).to_string(), String::new());
+        let (mut id, mut other_id, mut rest) = (None, None, String::new());
         for (name, value) in row {
             if name != "id" {
+                other_id = other_id.or_else(|| id_in(&name, &value));
                 write!(rest, ",{}:{value}", Value::from(name))?;
                 continue;
             }
-            match value.to_string() {
-                own if own.starts_with('"') => id = own,
-                // Agents of every release rely on a string here.
-                own if own.starts_with(|c: char| c == '-' || c.is_ascii_digit()) => id = Value::from(own).to_string(),
-                own if own == "null" => {}
-                own => write!(rest, ",\"original_id\":{own}")?,
+            id = id_in(&name, &value);
+            if id.is_none() && value.to_string() != "null" {
+                write!(rest, ",\"original_id\":{value}")?;
             }
         }
+        let id = id.or(other_id).unwrap_or_else(|| self.name());
         self.add(line, &format!("{{\"id\":{id}{rest}}}"))
     }
 
@@ -68,9 +67,19 @@ impl<'a, 'b> TaskLines<'a, 'b> {
     fn add_nameless(&mut self, line: usize, object: &str) -> anyhow::Result<()> {
         let rest = object.trim_start().trim_start_matches('{').trim_start();
         let comma = if rest.starts_with('}') { "" } else { "," };
-        let task = format!("{{\"id\":\"{}\"{comma}{rest}", self.name());
+        // Most files have no such column, and are not parsed again.
+        let row = ["\"ID\"", "\"Id\""].iter().any(|name| rest.contains(name)).then(|| columns(object)).transpose()?;
+        let id = row.into_iter().flatten().find_map(|(name, value)| id_in(&name, &value));
+        let task = format!("{{\"id\":{}{comma}{rest}", id.unwrap_or_else(|| self.name()));
         self.add(line, &task)
     }
+}
+
+/// The task's id as a JSON string, if `column` is `id` in any letter case and its `value` is a string or a number.
+fn id_in(column: &str, value: &impl Display) -> Option<String> {
+    let json = column.eq_ignore_ascii_case("id").then(|| value.to_string())?;
+    let is_number = json.starts_with(|c: char| c == '-' || c.is_ascii_digit());
+    if is_number { Some(Value::from(json).to_string()) } else { Some(json).filter(|json| json.starts_with('"')) }
 }
 
 /// Format of the bytes, as far as their file name or sender tells.
@@ -297,6 +306,8 @@ pub(super) mod tests {
             ("{\n\"a\": 1,\n\"b\": NaN\n}", "line 3: expected a JSON object: expected value at column 6, got \"NaN\""),
             ("{'a': 1}", "line 1: expected a JSON object: key must be a string at column 2, got \"'a'"),
             ("{\"question\":{\"0\":\"a\",\"1\":\"b\"}}", "got a single one with all of them in \"question\""),
+            (r#"{"prompt":{"4":"1+1=","1":"2+2="},"answer":{"4":2,"1":4}}"#, "to_json(…, orient=\"records\""),
+            (r#"{"prompt": ["1+1=", "2+2="], "answer": [2, 4]}"#, "got a single one with all of them in"),
             ("{\"version\":1,\"data\":[{\"q\":1},{\"q\":2}]}", "got a single one with all of them in \"data\""),
             ("[1, 2]", "line 1: expected a JSON object: invalid type"),
             ("[{\"id\":1}", "line 1: expected a list of JSON objects: EOF"),
@@ -305,6 +316,7 @@ pub(super) mod tests {
             let error = tasks(text).unwrap_err();
             assert!(error.contains(message), "{text}: {error}");
         }
+        assert_eq!(tasks(r#"{"ID":7,"a":1}"#).unwrap().trim_end(), r#"{"id":"7","ID":7,"a":1}"#);
         tasks("{\"messages\":[{\"role\":\"user\",\"content\":\"hi\"}]}").unwrap();
         tasks(r#"{"conversations":[{"from":"human"}],"tools":[{"type":"function"}],"answer":1e400}"#).unwrap();
     }

@@ -132,7 +132,8 @@ fn separator_of(text: &str) -> anyhow::Result<u8> {
     Ok(separator)
 }
 
-/// The columns' names. A column without a name must be empty, or count the rows as pandas does.
+/// The columns' names. A column without a name must be empty, or be the first and have numbers, as the index
+/// of pandas and R has.
 struct Header {
     names: Vec<String>,
     /// Whether a space follows each separator, as some people type it; it is not part of the cell.
@@ -178,7 +179,11 @@ impl Header {
                 Some(name) if !name.is_empty() => {
                     row.insert(name.clone(), cell.into());
                 }
-                _ if cell.is_empty() || i == 0 && cell.parse() == Ok(self.rows) => {}
+                _ if cell.is_empty() || i == 0 && cell.parse().is_ok_and(f64::is_finite) => {}
+                _ if i == 0 => bail!(
+                    "got {cell:?} in column 1, which has no name: name it, or save the table without its index, with \
+                     `index=False` in pandas or `row.names=FALSE` in R"
+                ),
                 _ => bail!(
                     "got {cell:?} in column {}, which has no name: the first row has to name the columns, and says {:?}; remove \
                      it if it is a title or a note, and put quotation marks around a text with {separator:?} in it",
@@ -289,6 +294,11 @@ mod tests {
                 plain.replace("answer\n", "answer,,\n,,,,\n").replace("3\n", "3,,\n\n") + ",,,,\n",
             ),
             ("a table behind another", plain.replace("\n8,", "\nid,question,answer\n8,")),
+            ("a shuffled index", plain.replace("id,", ",id,").replace("\n7", "\n5,7").replace("\n8", "\n0,8")),
+            (
+                "the row names of R",
+                plain.replace("id,", "\"\",id,").replace("\n7", "\n\"2\",7").replace("\n8", "\n\"2.1\",8"),
+            ),
             ("the index of pandas", plain.replace("id,", ",id,").replace("\n7", "\n0,7").replace("\n8", "\n1,8")),
         ] {
             assert_eq!(tasks(&text).as_deref(), Ok(expected), "{how}: {text}");
@@ -353,6 +363,7 @@ mod tests {
         for (text, message) in [
             ("id,answer\n\n1,2,5\n", "line 3: got \"5\" in column 3, which has no name"),
             ("Tasks of March,,\nid,question,answer\n", "line 2: got \"question\" in column 2, which has no name"),
+            (",answer\nfirst,2\n", "line 2: got \"first\" in column 1, which has no name: name it, or save"),
             ("id,answer,answer\n", "line 1: expected a name for each column, got \"answer\" twice"),
             ("id,answer\n\n", "expected a row for each task below the columns' names, got none"),
             ("1,What is 2+2?,4\n", "line 1: expected the columns' names, got \"1\""),
