@@ -211,9 +211,7 @@ def enough_tasks(alice, bob, script):
     bob.chat(last, "1+1")
     ended = [bob.end(last, "b", 1.0) for _ in range(2)]
     expect("an end that is sent again", ended, [{"success": True}] * 2)
-    alice.wait_for("WEIGHT_SYNCING")
-    refused = alice.try_claim()
-    assert not refused["success"] and "Engine is syncing weights" in refused["fail_cause"], refused
+    until(lambda: alice.step() > first)
     alice.wait_for("ROLLING")
     expect("global step", alice.step(), first + 1)
     until(lambda: not bob.post("get_episode_buffer", {})["buffer"])

@@ -222,7 +222,7 @@ fn remove(directory: &Path) -> io::Result<()> {
 }
 
 /// The length of all files below `directory`, without following links.
-fn len_bytes(directory: &Path) -> u64 {
+pub(crate) fn len_bytes(directory: &Path) -> u64 {
     let entries = fs::read_dir(directory).into_iter().flatten().flatten();
     let of_entry = |entry: fs::DirEntry| {
         entry.metadata().map_or(0, |meta| if meta.is_dir() { len_bytes(&entry.path()) } else { meta.len() })

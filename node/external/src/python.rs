@@ -86,7 +86,7 @@ impl Python {
     }
 
     /// Compiled kernels are cached here. The user's own home has the token of the Hugging Face Hub.
-    fn home(&self) -> PathBuf {
+    pub(crate) fn home(&self) -> PathBuf {
         caches(&self.directory)
     }
 

@@ -37,7 +37,7 @@ fn build(url: &Url, time_max: Duration, redirects: fn() -> Policy) -> anyhow::Re
     let builder = || {
         // A redirect must not take a request, with its key, out of TLS.
         let builder = Client::builder().timeout(time_max).connect_timeout(CONNECT_TIME_MAX).https_only(is_https);
-        let builder = builder.redirect(redirects());
+        let builder = builder.redirect(redirects()).user_agent(concat!("starling/", env!("CARGO_PKG_VERSION")));
         if is_here(url) { builder.no_proxy() } else { builder }
     };
     match builder().build() {

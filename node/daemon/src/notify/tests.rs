@@ -34,6 +34,7 @@ async fn post_json(path: &str, format: Option<Format>, job: &str) -> Value {
 #[tokio::test]
 async fn each_service_gets_its_format_and_names_mention_nobody() {
     let job = "<!here>&\n@everyone```";
+    assert!(post_json("/triggers/T0/1/key", None, job).await["message"].is_string());
     let slack = post_json("/services/T0/B0/key", None, job).await;
     assert_eq!(slack["text"], "Job &lt;!here&gt;&amp; @\u{200b}everyone``` of model m: finished.");
     assert_eq!(slack["mrkdwn"], false);

@@ -4,10 +4,13 @@ use super::{ATTEMPT_LIMIT, Event, Target};
 use anyhow::{Context, ensure};
 use async_trait::async_trait;
 use clap::ValueEnum;
-use reqwest::header::CONTENT_TYPE;
+use reqwest::header::{CONTENT_TYPE, USER_AGENT};
 use reqwest::{Client, Url};
 use serde_json::json;
 use starling_job::http_client::{client_without_redirects, explain};
+
+/// Discord demands this form.
+const DISCORD_USER_AGENT: &str = concat!("DiscordBot (starling, ", env!("CARGO_PKG_VERSION"), ")");
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub(super) enum Format {
@@ -23,6 +26,8 @@ impl Format {
         match url.path_segments().into_iter().flatten().collect::<Vec<_>>()[..] {
             ["services", _, _, _, ..] | ["api", .., "webhooks", _, _, "slack"] => Self::Slack,
             ["api", "webhooks", _, _, ..] | ["api", _, "webhooks", _, _, ..] => Self::Discord,
+            // Slack's workflows take their variables as JSON.
+            ["triggers" | "workflows", _, _, _, ..] => Self::Json,
             _ => Self::Text,
         }
     }
@@ -74,6 +79,7 @@ impl Target for Webhook {
             Format::Discord => {
                 // Discord has no switch for Markdown, but renders none within a code block.
                 let content = format!("```\n{}\n```", message.replace('`', "'"));
+                let request = request.header(USER_AGENT, DISCORD_USER_AGENT);
                 request.json(&json!({ "content": content, "allowed_mentions": { "parse": [] } }))
             }
             Format::Json => {

@@ -107,7 +107,7 @@ impl SamplerOptions {
 /// How long vLLM may take before it counts as failed.
 #[derive(Clone, Copy, Debug)]
 pub struct SamplerTimeouts {
-    /// Until it listens. The first start on a GPU compiles kernels.
+    /// Until it listens. The first start on a GPU compiles kernels, and may go on while their cache grows.
     pub start: Duration,
     /// For each call that loads, probes, sleeps or wakes.
     pub load: Duration,
@@ -279,7 +279,7 @@ impl VllmSampler {
         let owner = Owner { server: server.clone(), runtime: Some(runtime), directories };
         let watched = server.clone();
         handle.spawn(async move { tokio::join!(watched.watch(timeouts.stall), watched.follow_metrics()) });
-        let release = handle.block_on(listening(&server, timeouts.start))?;
+        let release = handle.block_on(listening(&server, timeouts.start, &options.python.home()))?;
         if !options.placement.devices.is_cpu() {
             let measured =
                 handle.block_on(server.client.max_model_len()).map_err(|error| server.fail(error))?.saturating_sub(1);
@@ -441,13 +441,19 @@ impl Vision for VllmSampler {
 }
 
 /// Waits until vLLM responds, and returns its release.
-async fn listening(server: &Server, limit: Duration) -> Result<String, SamplerError> {
+async fn listening(server: &Server, limit: Duration, caches: &std::path::Path) -> Result<String, SamplerError> {
     let started = Instant::now();
+    let (mut measured, mut cached_bytes, mut is_compiling) = (started, None, false);
     loop {
         if let Ok(release) = server.client.version().await {
             return Ok(release);
         }
-        if server.stopped.is_cancelled() || started.elapsed() > limit {
+        if measured.elapsed() > limit / 6 {
+            let len_bytes = crate::install::len_bytes(caches);
+            is_compiling = cached_bytes.replace(len_bytes).is_some_and(|before| len_bytes > before);
+            measured = Instant::now();
+        }
+        if server.stopped.is_cancelled() || started.elapsed() > limit && !is_compiling {
             return Err(server.fail(format_args!("vLLM did not start in {limit:?}")));
         }
         tokio::time::sleep(Duration::from_millis(100)).await;

@@ -293,7 +293,7 @@ async fn each_state_has_its_name_and_its_phrase() {
         (training(CollectionRule::Groups), "ENGINE.ROLLING", ""),
         (training(CollectionRule::AllClientsAgree), "ENGINE.ROLLING_POST", "Engine is in post-rolling phase"),
         (
-            Ok(CollectionStatus { version: PolicyVersion(2), ..status_of_groups() }),
+            Ok(CollectionStatus { version: PolicyVersion(2), ..status(CollectionRule::AllClientsAgree) }),
             "ENGINE.WEIGHT_SYNCING",
             "Engine is syncing weights",
         ),

@@ -45,7 +45,7 @@ pub(super) async fn open(mut stream: Stream, endpoint: &Endpoint, tunnel: &Tunne
     }
     let host = endpoint.host.parse::<IpAddr>().map_or(Protocol::Dns(endpoint.host.as_str().into()), Protocol::from);
     let address = Multiaddr::from_iter([host, Protocol::Tcp(endpoint.port), Protocol::Ws(tunnel.path.as_str().into())]);
-    let checked: Socket = Box::new(Checked { stream, response: Response::default() }.compat());
+    let checked: Socket = Box::new(Checked { stream, response: Response::default(), request: None }.compat());
     let opened = socket::dial_once(over(Connected::new(checked).boxed()), address).await;
     opened.map_err(|why| Failure::new(DialFailure::Tunnel, format!("the tunnel {endpoint} opened no WebSocket: {why}")))
 }
@@ -55,6 +55,8 @@ pub(super) async fn open(mut stream: Stream, endpoint: &Endpoint, tunnel: &Tunne
 struct Checked {
     stream: Stream,
     response: Response,
+    /// What is still to be sent of the opening request; `None` before its first write.
+    request: Option<Vec<u8>>,
 }
 
 /// The place in a server's bytes.
@@ -86,6 +88,7 @@ impl Response {
             match status_line(&self.header) {
                 (Some(101), _) if self.header.len() <= HEAD_LEN_BYTES_MAX => {}
                 (Some(502..=504), line) => return Err(format!("it does not reach the node behind it: {line}")),
+                (Some(403), line) => return Err(format!("it refuses this node, or its quota is used up: {line}")),
                 (Some(_), line) => return Err(format!("it answered with a web page: {line}")),
                 (None, line) => return Err(line),
             }
@@ -128,9 +131,26 @@ impl AsyncRead for Checked {
     }
 }
 
+/// libp2p's opening request has no `User-Agent`, without which Cloudflare may answer with a challenge.
+fn with_user_agent(request: &[u8]) -> Vec<u8> {
+    let header = concat!("\r\nUser-Agent: starling/", env!("CARGO_PKG_VERSION"), "\r\n");
+    String::from_utf8_lossy(request).replacen("\r\n", header, 1).into_bytes()
+}
+
 impl AsyncWrite for Checked {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(cx, bytes)
+        let Self { stream, request, .. } = &mut *self;
+        let request = request.get_or_insert_with(|| with_user_agent(bytes));
+        if request.is_empty() {
+            return Pin::new(stream).poll_write(cx, bytes);
+        }
+        while !request.is_empty() {
+            match ready!(Pin::new(&mut *stream).poll_write(cx, request))? {
+                0 => return Poll::Ready(Ok(0)),
+                len => drop(request.drain(..len)),
+            }
+        }
+        Poll::Ready(Ok(bytes.len()))
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

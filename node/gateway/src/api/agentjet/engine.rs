@@ -6,7 +6,7 @@
 //! | `BOOTING` | the job waits for its turn, or its leader loads it |
 //! | `ROLLING` | episodes are given out; also while a step is trained, as far as the job's staleness allows |
 //! | `ROLLING_POST` | a step is trained, and new episodes wait for it; running ones go on, and count |
-//! | `WEIGHT_SYNCING` | a step was committed a moment ago |
+//! | `WEIGHT_SYNCING` | a step on which the clients decided was committed a moment ago |
 //!
 //! A client notices the last two by asking, every second or, after it agreed to a step, every 5 s. A step may be
 //! shorter than that, so `WEIGHT_SYNCING` lasts until every client can have seen it.
@@ -197,9 +197,9 @@ impl EngineView {
     fn phase_of(&self, round: &Round, now: Instant) -> Phase {
         let within = |since: Option<Instant>, time| since.is_some_and(|at| now.duration_since(at) < time);
         let status = &round.status;
-        // Clients that decided to train want to continue with the new weights.
+        // Clients that decided to train wait for the new weights. Others would only sleep for 5 s after each step.
         let decided = matches!(status.rule, CollectionRule::AnyClientAgrees | CollectionRule::AllClientsAgree);
-        if within(self.committed, SHOWN) {
+        if decided && within(self.committed, SHOWN) {
             Phase::WeightSyncing
         } else if status.training && (decided || status.staleness_max == 0) {
             Phase::RollingPost

@@ -35,7 +35,7 @@ fn seen(seen: &mut EngineView, story: &[(u64, Result<Round, NoRound>)]) -> Vec<&
 
 #[test]
 fn a_step_that_nobody_saw_is_shown_as_a_weight_sync() {
-    let rule = CollectionRule::Groups;
+    let rule = CollectionRule::AnyClientAgrees;
     let story = [
         (0, Err(NoRound::Offline("nothing".into()))),
         (1, Err(NoRound::Booting("the leader loads it".into()))),
@@ -50,7 +50,10 @@ fn a_step_that_nobody_saw_is_shown_as_a_weight_sync() {
 
 #[test]
 fn episodes_go_on_while_a_step_is_trained_unless_clients_decided_on_it() {
-    for (rule, meanwhile) in [(CollectionRule::Groups, "ROLLING"), (CollectionRule::AnyClientAgrees, "ROLLING_POST")] {
+    for (rule, meanwhile, after) in [
+        (CollectionRule::Groups, "ROLLING", "ROLLING"),
+        (CollectionRule::AnyClientAgrees, "ROLLING_POST", "WEIGHT_SYNCING"),
+    ] {
         let story = [
             (0, Ok(round(0, false, rule))),
             (100, Ok(round(0, true, rule))),
@@ -58,7 +61,7 @@ fn episodes_go_on_while_a_step_is_trained_unless_clients_decided_on_it() {
             (10_500, Ok(round(1, true, rule))),
             (11_000, Ok(round(1, false, rule))),
         ];
-        let wanted = ["ROLLING", meanwhile, "WEIGHT_SYNCING", meanwhile, "ROLLING"];
+        let wanted = ["ROLLING", meanwhile, after, meanwhile, "ROLLING"];
         assert_eq!(seen(&mut EngineView::default(), &story), wanted, "{rule:?}");
     }
 }

@@ -152,9 +152,10 @@ impl Shape {
             object["incomplete_details"] = json!({ "reason": "max_output_tokens" });
         }
         let (input, output) = calls.usage();
-        // Only the serving node knows how much of the prompt was in its cache, so there are no `input_tokens_details`.
+        // Only the serving node knows how much of the prompt was in its cache, but OpenAI's SDK requires the numbers.
         object["usage"] = json!({
             "input_tokens": input, "output_tokens": output, "total_tokens": input + output,
+            "input_tokens_details": { "cached_tokens": 0, "cache_write_tokens": 0 },
             "output_tokens_details": { "reasoning_tokens": calls.reasoning_len() },
         });
         object
