@@ -54,7 +54,7 @@ if [ "${1:-}" != --install ]; then
   trap 'kill $compiling 2>/dev/null || true' EXIT
 fi
 install_nextest
-environment "$target/venv" examples/agents/python/requirements.txt
+environment "$target/venv" tests/python/requirements.txt
 environment "$target/venv-anthropic" tests/python/requirements-anthropic.txt
 environment "$target/venv-tensorboard" tests/python/requirements-tensorboard.txt
 export STARLING_TEST_PYTHON="$target/venv/bin/python"

@@ -18,6 +18,7 @@ LIMIT_S = 180 * float(os.environ.get("STARLING_TEST_PATIENCE", 1))
 REQUIREMENTS = {
     "engines": (os.environ.get("STARLING_TEST_PYTHON_ENGINE"), "`scripts/engine_cpu.sh` makes the Python for STARLING_TEST_PYTHON_ENGINE"),
     "llama.cpp": (os.environ.get("STARLING_TEST_LLAMA_CPP"), "`scripts/test_rest.sh` installs it with micromamba"),
+    "bubblewrap": (shutil.which("bwrap"), "run `sudo apt-get install -y bubblewrap`"),
     "systemd": (shutil.which("systemd-analyze"), "run `sudo apt-get install -y systemd`"),
 }
 

@@ -30,7 +30,7 @@ pub fn agent_binary() -> anyhow::Result<PathBuf> {
 /// # Errors
 /// When the variable is not set: the test must not pass without having run.
 pub fn python() -> anyhow::Result<PathBuf> {
-    interpreter("STARLING_TEST_PYTHON", "examples/agents/python/requirements.txt")
+    interpreter("STARLING_TEST_PYTHON", "tests/python/requirements.txt")
 }
 
 /// The interpreter that has the `anthropic` package.

@@ -11,7 +11,7 @@
 //! | variable | |
 //! |---|---|
 //! | `STARLING_TEST_BIN` | folder of binaries to test as they are; default: those beside the test, if up to date |
-//! | `STARLING_TEST_PYTHON` | a Python with `examples/agents/python/requirements.txt` installed |
+//! | `STARLING_TEST_PYTHON` | a Python with `tests/python/requirements.txt` installed |
 //! | `STARLING_TEST_PYTHON_ANTHROPIC` | a Python with `tests/python/requirements-anthropic.txt` installed |
 //! | `STARLING_TEST_PYTHON_TENSORBOARD` | a Python with `tests/python/requirements-tensorboard.txt` installed |
 //! | `STARLING_TEST_PYTHON_ENGINE` | the Python of `scripts/engine_cpu.sh`, with vLLM and PyTorch |

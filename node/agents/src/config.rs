@@ -64,6 +64,10 @@ pub struct RunnerConfig {
     pub secrets: BTreeMap<String, PathBuf>,
     /// Isolates the program from the rest of the machine. Default none: the program has the rights of the node's user.
     pub sandbox: Option<Sandbox>,
+    /// A virtual environment whose programs come first in `PATH`. Default none.
+    pub packages: Option<PathBuf>,
+    /// Whether the node may install the packages that deployed programs declare. Default no.
+    pub may_install: bool,
 }
 
 impl RunnerConfig {
@@ -88,6 +92,8 @@ impl RunnerConfig {
             limits: Limits::default(),
             secrets: BTreeMap::new(),
             sandbox: None,
+            packages: None,
+            may_install: false,
         }
     }
 
@@ -99,8 +105,8 @@ impl RunnerConfig {
 
     /// The settings for a program that came with its episode.
     pub(crate) fn of_program(&self, program: &Program) -> Self {
-        let Program { command, mode, folder, .. } = program.clone();
-        Self { command, mode, working_dir: folder, ..self.clone() }
+        let Program { command, mode, folder, packages, .. } = program.clone();
+        Self { command, mode, working_dir: folder, packages, ..self.clone() }
     }
 
     /// What the program gets with this episode's key and must not pass on. The files are read anew, as keys are replaced.

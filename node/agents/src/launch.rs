@@ -5,7 +5,7 @@ use crate::config::{ConfigError, RunnerConfig};
 use crate::limits::{Limits, Watch};
 use crate::loopback_proxy::first_process;
 use crate::process::{Group, Process, Started};
-use crate::sandbox::{Arguments, ModelApi, Network, SCRATCH, SECRETS};
+use crate::sandbox::{Arguments, ModelApi, Network, PACKAGES, SCRATCH, SECRETS};
 use crate::scratch;
 use starling_machine::Os;
 use starling_machine::child::{FileLimits, Guard, GuardedChild, SandboxGate};
@@ -119,6 +119,12 @@ impl Recipe {
             Ok(Boundary { arguments: sandbox.arguments(config, &working_dir)?, model })
         });
         env.extend(config.env.clone());
+        if let Some(packages) = &config.packages {
+            let programs = if boundary.is_some() { Path::new(PACKAGES) } else { packages }.join("bin");
+            let others = env.iter().rfind(|(name, _)| name == "PATH").map_or("", |(_, paths)| paths);
+            let paths = std::env::join_paths([programs].into_iter().chain(std::env::split_paths(others)));
+            env.push(("PATH".into(), paths.map_err(io::Error::other)?.to_string_lossy().into_owned()));
+        }
         Ok(Self {
             program,
             args: config.command[1..].to_vec(),

@@ -122,6 +122,11 @@ pub(crate) struct Process {
 }
 
 impl Process {
+    /// The program's scratch folder, as this node sees it.
+    pub(crate) fn scratch(&self) -> &std::path::Path {
+        self.scratch.path()
+    }
+
     /// Ties a started program to the runtime.
     pub(crate) fn from_started(started: Started) -> io::Result<Self> {
         let Started { group, pipes: (Some(stdin), Some(stdout), Some(stderr)), scratch, proxy } = started else {

@@ -2,6 +2,7 @@
 
 use crate::archive::{BundleError, Files};
 use crate::config::AgentMode;
+use crate::packages;
 use crate::words::words_on;
 use starling_machine::Os;
 use starling_protocol::text_file;
@@ -10,7 +11,7 @@ use toml::{Table, Value};
 
 /// The file in a bundle's folder that describes its program.
 pub const AGENT_FILE: &str = "agent.toml";
-const KEYS: &str = "`command`, `mode` and `name`";
+const KEYS: &str = "`command`, `mode`, `name` and `requirements`";
 
 /// The program of a bundle.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -23,6 +24,10 @@ pub struct Program {
     pub mode: AgentMode,
     /// The bundle's files.
     pub folder: PathBuf,
+    /// The Python packages that it declares.
+    pub requirements: Vec<String>,
+    /// The virtual environment that has them, once they are installed.
+    pub packages: Option<PathBuf>,
 }
 
 impl Program {
@@ -46,7 +51,7 @@ impl Program {
             let hint = e.span().map(|at| text_file::lookalike(&text, at.start)).unwrap_or_default();
             no_toml(format!("{}{hint}", e.to_string().trim()))
         })?;
-        if let Some(key) = table.keys().find(|k| !["command", "mode", "name"].contains(&k.as_str())) {
+        if let Some(key) = table.keys().find(|k| !["command", "mode", "name", "requirements"].contains(&k.as_str())) {
             return wrong(key, "there is no such key".into(), format!("the keys are {KEYS}"));
         }
         let command: Option<Vec<String>> = match table.get("command") {
@@ -86,7 +91,25 @@ impl Program {
             Some(Value::String(name)) if (1..=128).contains(&name.len()) => name.clone(),
             Some(_) => return wrong("name", "expected a text of 1 to 128 bytes".into(), "or leave it out".into()),
         };
-        Ok(Self { name, command, mode, folder: folder.to_owned() })
+        let requirements = match table.get("requirements") {
+            None => Vec::new(),
+            Some(path) => {
+                let Some(list) = path.as_str().and_then(|path| files.get(path.trim_start_matches("./"))) else {
+                    let fix = "write, for example, `requirements = \"requirements.txt\"`".into();
+                    return wrong(
+                        "requirements",
+                        format!("expected the name of a file of the bundle, got {path}"),
+                        fix,
+                    );
+                };
+                let text = text_file::read(list.bytes.clone()).map_err(|error| error.to_string());
+                match text.and_then(|text| packages::requirements(&text)) {
+                    Ok(requirements) => requirements,
+                    Err(what) => return wrong("requirements", what, "options, paths and URLs are not allowed".into()),
+                }
+            }
+        };
+        Ok(Self { name, command, mode, folder: folder.to_owned(), requirements, packages: None })
     }
 }
 

@@ -56,6 +56,8 @@ pub struct ModelApi {
 
 /// Folder with the secrets, inside the sandbox.
 pub(crate) const SECRETS: &str = "/run/secrets";
+/// The virtual environment of a deployed program, inside the sandbox.
+pub(crate) const PACKAGES: &str = "/run/packages";
 /// The scratch folder's path inside the sandbox.
 pub(crate) const SCRATCH: &str = "/tmp";
 /// Size of `/dev/shm`, of which Python's `multiprocessing` needs a little. If bubblewrap cannot set it, the kernel's
@@ -129,7 +131,11 @@ impl Sandbox {
         // This machine's PATH decides which installation is visible, not a program that came over the mesh, nor
         // the first line of its script.
         let is_foreign = config.deployed && config.command[0].contains('/');
-        let own = if is_foreign { BTreeSet::new() } else { programs_of(&config.command[0], working_dir) };
+        let mut own = if is_foreign { BTreeSet::new() } else { programs_of(&config.command[0], working_dir) };
+        if let Some(packages) = &config.packages {
+            own.extend(programs_of("python3", working_dir));
+            line.words([OsStr::new("--ro-bind"), packages.as_os_str(), OsStr::new(PACKAGES)]);
+        }
         let folders = own.iter().chain(&self.read).map(PathBuf::as_path).chain([working_dir]);
         for folder in folders.filter(|f| !f.starts_with("/usr")) {
             line.visible(folder);

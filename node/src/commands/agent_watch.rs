@@ -76,8 +76,8 @@ impl Reported {
         let id = b.bundle;
         if let Some(f) = b.newest_failure.as_ref().filter(|f| Some(f.at) != self.failure) {
             self.failure = Some(f.at);
-            let text =
-                format!("{} of {} episodes failed; on {}: {}", b.failed, b.failed + b.ended, f.node.short(), f.cause);
+            let share = (b.failed > 0).then(|| format!("{} of {} episodes failed; ", b.failed, b.failed + b.ended));
+            let text = format!("{}on {}: {}", share.unwrap_or_default(), f.node.short(), f.cause);
             say(json, json!({ "bundle": id, "failed": b.failed, "ended": b.ended, "failure": f }), &text)?;
         }
         if b.ended > 0 && !self.ended {

@@ -157,6 +157,17 @@ impl Trials {
         tally.newest_failure = Some(failure);
     }
 
+    /// Keeps for the deployer why a client could not run the bundle. That does not speak against the bundle.
+    pub fn note_failure_of_client(&mut self, bundle: BundleId, mut failure: Failure) {
+        failure.cause.truncate(failure.cause.floor_char_boundary(WHY_LEN_BYTES_MAX));
+        let tally = self.tally(bundle);
+        // A client tries again every few seconds, and must not cover the failure for which a bundle is withdrawn.
+        let is_repeated = tally.newest_failure.as_ref().is_some_and(|newest| newest.cause == failure.cause);
+        if !is_repeated && tally.sum < BOUND {
+            tally.newest_failure = Some(failure);
+        }
+    }
+
     /// The withdrawal or promotion that is due now.
     #[must_use]
     pub fn verdict(&self, deployments: &Deployments) -> Option<Verdict> {

@@ -56,6 +56,8 @@ pub enum Reason {
     FewCopies,
     /// Agents fail one episode after another, or cannot be run.
     AgentsFail,
+    /// This client installs the packages of a deployed agent.
+    Installing,
     /// Clients are to run a deployed agent, and there is none.
     NoAgent,
     /// Nobody with a say has let this node in.
@@ -145,7 +147,7 @@ impl Reason {
             Self::JudgeFails => {
                 "`starling job watch` shows the judge's failure; the job continues once it scores again."
             }
-            Self::Draining | Self::QuotaFull | Self::Other => return None,
+            Self::Draining | Self::Installing | Self::QuotaFull | Self::Other => return None,
         })
     }
 

@@ -37,12 +37,17 @@ impl Leader {
             tracing::warn!(model = %self.model, set, task, failures, %cause, "a task is parked: agents go on failing it");
         }
         self.progress.notify_one();
-        let Some(bundle) = bundle.filter(|_| kind == AbortKind::Agent) else { return };
+        let Some(bundle) = bundle else { return };
+        let failure = Failure { node, at: now, cause: cause.to_string() };
+        match kind {
+            AbortKind::Agent => {}
+            AbortKind::Client => return open.trials.note_failure_of_client(bundle, failure),
+            AbortKind::Environment => return,
+        }
         tracing::info!(
             model = %self.model, bundle = %bundle.short(), episode = %episode.short(), node = %node.short(), %cause,
             "a deployed agent failed"
         );
-        let failure = Failure { node, at: now, cause: cause.to_string() };
         open.trials.note_failed(bundle, failure, &state.get().agents);
     }
 

@@ -264,6 +264,9 @@ pub struct AgentArgs {
     /// With --agent deployed: run other people's programs without a sandbox, with all the permissions of this node.
     #[arg(long, conflicts_with = "agent_sandbox")]
     pub agent_unsandboxed: bool,
+    /// With --agent deployed: install the Python packages that an agent declares, with uv from this node's package index.
+    #[arg(long)]
+    pub agent_install: bool,
     /// With --agent deployed: run only agents that the given node deployed, regardless of which deployers a job trusts.
     /// Can be repeated.
     #[arg(long, value_name = "NODE")]

@@ -248,8 +248,8 @@ async fn start(
         let routes = metrics.count_requests(gateway.model_router().merge(http::protect(&gateway, axum::Router::new())));
         for_agents = Some(http::serve(listener, None, http::guard_sandbox(routes, &settings.http), shutdown.clone()));
     }
-    let deployed = agent.as_ref().is_some_and(|agent| agent.deployed);
-    let bundles = deployed.then(|| Bundles::new(core.clone(), data.path().join("agents"))).transpose();
+    let deployed = agent.clone().filter(|agent| agent.deployed);
+    let bundles = deployed.map(|agent| Bundles::new(core.clone(), data.path().join("agents"), agent)).transpose();
     let bundles = bundles.context("cannot make the directory for deployed agents")?.map(Arc::new);
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {

@@ -1,8 +1,9 @@
 //! Deployed agents on a client's disk: fetched from the mesh and unpacked when an episode first needs them.
 
+use super::packages::{self, NotReady, Packages};
 use parking_lot::Mutex;
 use starling_agents::archive::{BundleError, read_archive, unpack};
-use starling_agents::{Program, Secrets};
+use starling_agents::{Program, RunnerConfig, Secrets};
 use starling_core::NodeCore;
 use starling_core::runtime::blocking;
 use starling_machine::files::canonicalize;
@@ -20,9 +21,12 @@ const UNPACKED_MAX: usize = 8;
 /// Pause without new episodes after a bundle could not be had: they would only be given back.
 const REST: Duration = Duration::from_secs(3);
 
+pub(super) const INSTALLING: &str = "this client installs the packages of a deployed agent";
+
 pub struct Bundles {
     core: Arc<NodeCore>,
     folder: PathBuf,
+    packages: Packages,
     /// The newest last.
     unpacked: tokio::sync::Mutex<Vec<(BundleId, Arc<Program>)>>,
     /// Why the last bundle could not be had, and until when no episodes are taken for it.
@@ -40,12 +44,14 @@ impl Bundles {
     ///
     /// # Errors
     /// When the folder cannot be made.
-    pub fn new(core: Arc<NodeCore>, folder: PathBuf) -> io::Result<Self> {
+    pub fn new(core: Arc<NodeCore>, folder: PathBuf, runner: RunnerConfig) -> io::Result<Self> {
         fs::create_dir_all(&folder)?;
         for entry in fs::read_dir(&folder)? {
             // With `--data .`, a user's own files may be in a folder of this name.
             let entry = entry?;
-            let is_ours = |name: &str| name.starts_with(".part-") || name.parse::<BundleId>().is_ok();
+            let is_ours = |name: &str| {
+                name.starts_with(".part-") || name.starts_with(packages::PREFIX) || name.parse::<BundleId>().is_ok()
+            };
             if entry.file_name().to_str().is_some_and(is_ours) {
                 fs::remove_dir_all(entry.path())?;
             }
@@ -53,14 +59,24 @@ impl Bundles {
         Ok(Self {
             core,
             folder: canonicalize(folder)?,
+            packages: Packages::new(runner),
             unpacked: tokio::sync::Mutex::default(),
             trouble: Mutex::default(),
         })
     }
 
+    /// Whether the packages of a bundle are being installed.
+    #[must_use]
+    pub fn is_installing(&self) -> bool {
+        self.packages.is_installing()
+    }
+
     /// Why no episodes should be taken now.
     #[must_use]
     pub fn trouble(&self) -> Option<String> {
+        if self.is_installing() {
+            return Some(INSTALLING.into());
+        }
         let trouble = self.trouble.lock();
         trouble.as_ref().filter(|(_, until)| Instant::now() < *until).map(|(why, _)| why.clone())
     }
@@ -68,36 +84,34 @@ impl Bundles {
     /// The program of a bundle that `model`'s leader offered.
     ///
     /// # Errors
-    /// Why it cannot be had, in words; see [`Self::trouble`].
-    pub async fn program(&self, model: &ModelName, bundle: &Bundle) -> Result<Arc<Program>, String> {
+    /// Why it cannot run now; see [`Self::trouble`].
+    pub async fn program(&self, model: &ModelName, bundle: &Bundle) -> Result<Arc<Program>, NotReady> {
         let id = bundle.id();
-        let mut unpacked = self.unpacked.lock().await;
-        if let Some((_, program)) = unpacked.iter().find(|(known, _)| *known == id) {
-            return Ok(Arc::clone(program));
-        }
-        let program = match self.fetch(model, bundle).await {
-            Ok(program) => Arc::new(program),
-            Err(why) => {
-                let why = format!("{model}: agent {} ({}) cannot be run here: {why}", bundle.name, id.short());
+        let failed = |why: String| {
+            let why = format!("{model}: agent {} ({}) cannot be run here: {why}", bundle.name, id.short());
+            let before = self.trouble.lock().replace((why.clone(), Instant::now() + REST));
+            if before.is_none_or(|(before, _)| before != why) {
                 tracing::warn!("{why}");
-                let until = Instant::now() + REST;
-                *self.trouble.lock() = Some((why.clone(), until));
-                return Err(why);
             }
+            NotReady::Failed(why)
         };
-        tracing::info!(%model, agent = %bundle.name, bundle = %id.short(), "a deployed agent is here");
-        unpacked.push((id, Arc::clone(&program)));
-        // A bundle that an episode or a worker still uses stays.
-        let free = |(_, program): &(BundleId, Arc<Program>)| Arc::strong_count(program) == 1;
-        if unpacked.len() > UNPACKED_MAX
-            && let Some(at) = unpacked.iter().position(free)
-        {
-            let (_, old) = unpacked.remove(at);
-            if let Ok(Err(e)) = blocking(move || fs::remove_dir_all(&old.folder)).await {
-                tracing::warn!(error = %e, "an old agent's directory could not be removed");
+        let mut unpacked = self.unpacked.lock().await;
+        if unpacked.iter().all(|(known, _)| *known != id) {
+            let program = self.fetch(model, bundle).await.map_err(failed)?;
+            tracing::info!(%model, agent = %bundle.name, bundle = %id.short(), "a deployed agent is here");
+            make_room(&mut unpacked, &program).await;
+            unpacked.push((id, Arc::new(program)));
+        }
+        let at = unpacked.iter().position(|(known, _)| *known == id).unwrap_or_default();
+        let program = &mut unpacked[at].1;
+        if !program.requirements.is_empty() && program.packages.is_none() {
+            match self.packages.environment(&program.requirements, &self.folder) {
+                Ok(folder) => Arc::make_mut(program).packages = Some(folder),
+                Err(NotReady::Failed(why)) => return Err(failed(why)),
+                Err(NotReady::Installing) => return Err(NotReady::Installing),
             }
         }
-        Ok(program)
+        Ok(Arc::clone(program))
     }
 
     async fn fetch(&self, model: &ModelName, bundle: &Bundle) -> Result<Program, String> {
@@ -107,6 +121,19 @@ impl Bundles {
         let opened = blocking(move || open(&bytes, &folder)).await.map_err(|e| e.to_string())?;
         let opened = opened.map_err(|e| e.to_string())?;
         Ok(Program { name, ..opened })
+    }
+}
+
+/// Removes the oldest bundle that no episode or worker uses, with its packages unless another bundle or `next` needs them.
+async fn make_room(unpacked: &mut Vec<(BundleId, Arc<Program>)>, next: &Program) {
+    let free = unpacked.iter().position(|(_, program)| Arc::strong_count(program) == 1);
+    let Some(at) = free.filter(|_| unpacked.len() >= UNPACKED_MAX) else { return };
+    let (_, old) = unpacked.remove(at);
+    let is_shared = unpacked.iter().map(|(_, it)| &**it).chain([next]).any(|it| it.requirements == old.requirements);
+    let remove =
+        move || old.packages.iter().filter(|_| !is_shared).chain([&old.folder]).try_for_each(fs::remove_dir_all);
+    if let Ok(Err(e)) = blocking(remove).await {
+        tracing::warn!(error = %e, "an old agent's directory could not be removed");
     }
 }
 

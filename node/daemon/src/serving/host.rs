@@ -1,8 +1,9 @@
 //! The agent runner's host: episodes come from leaders through the backend, and are begun at this node's gateway.
 
 use crate::serving::backend::NodeBackend;
-use crate::serving::bundles::Bundles;
+use crate::serving::bundles::{Bundles, INSTALLING};
 use crate::serving::model_choice::ModelChoice;
+use crate::serving::packages::NotReady;
 use async_trait::async_trait;
 use starling_agents::{AbortCause, ClaimOutcome, EndRefused, EpisodeHost, EpisodeReport, EpisodeStart};
 use starling_gateway::{EndError, Gateway, SealError};
@@ -60,7 +61,12 @@ impl EpisodeHost for GatewayHost {
             let program = match bundle {
                 Some((bundles, bundle)) => match bundles.program(&a.model, bundle).await {
                     Ok(program) => Some(program),
-                    Err(why) => {
+                    Err(NotReady::Installing) => {
+                        client.abort(&a, INSTALLING.into()).await;
+                        wait = Some(INSTALLING.into());
+                        continue;
+                    }
+                    Err(NotReady::Failed(why)) => {
                         client.report_failure(a.episode, AbortKind::Client, why.as_str().into()).await;
                         client.abort(&a, why.clone()).await;
                         wait = Some(why);

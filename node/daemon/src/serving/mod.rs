@@ -12,6 +12,7 @@ pub mod model_files;
 pub(crate) mod model_import;
 pub mod model_loading;
 pub(crate) mod origin;
+pub(crate) mod packages;
 pub(crate) mod scripts;
 pub mod services;
 pub(crate) mod source;

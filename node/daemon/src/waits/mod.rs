@@ -262,8 +262,8 @@ fn why_no_episodes(node: &Node) -> Reason {
     if core.maintenance().is_draining() {
         return Reason::Draining;
     }
-    if node.bundles.as_ref().is_some_and(|bundles| bundles.trouble().is_some()) {
-        return Reason::AgentsFail;
+    if let Some(bundles) = node.bundles.as_ref().filter(|bundles| bundles.trouble().is_some()) {
+        return if bundles.is_installing() { Reason::Installing } else { Reason::AgentsFail };
     }
     if models.is_empty() {
         return if core.is_cut_off() { Reason::PeersUnreachable } else { Reason::NoModel };

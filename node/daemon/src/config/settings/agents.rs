@@ -7,8 +7,8 @@ use starling_agents::{
     AgentMode, Limits, ModelApi, Network, RunnerConfig, Sandbox, SecretFiles, Secrets, command_words,
 };
 use starling_api::units::{parse_bytes, parse_time};
-use starling_machine::Capability;
 use starling_machine::files::canonicalize;
+use starling_machine::{Capability, Os};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -41,6 +41,12 @@ pub(super) fn runner(
             "--agent-unsandboxed, --agent-from: only with --agent deployed; agents of your own have a sandbox if you ask for it"
         );
     }
+    if args.agent_install && !deployed {
+        bail!("--agent-install: only with --agent deployed; install the packages of your own agent yourself");
+    }
+    if args.agent_install && Os::CURRENT == Os::Windows {
+        bail!("--agent-install: expected Linux or macOS, got Windows; run the client in WSL");
+    }
     if deployed && args.agent_dir.is_some() {
         bail!("--agent-dir: a deployed agent has its own directory");
     }
@@ -57,6 +63,7 @@ pub(super) fn runner(
     if let Some(seconds) = args.time_limit {
         (config.time_limit, config.is_time_limit_strict) = (Duration::from_secs(seconds.max(1)), true);
     }
+    config.may_install = args.agent_install;
     config.limits = limits(args)?;
     if let Some(dir) = &args.agent_dir {
         config.working_dir = canonicalize(dir).with_context(|| format!("--agent-dir {}", dir.display()))?;
