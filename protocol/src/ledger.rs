@@ -43,6 +43,7 @@ pub use judging::{JudgedPlace, Unjudged};
 pub use schedule::Straggler;
 pub use state::agreement::CLIENT_ACTIVE_METRIC;
 pub use state::evaluation::EvaluationProgress;
+pub(crate) use state::evaluation::due_phase;
 pub use state::failures::{FailedEpisode, FailingShare, Failures};
 pub use state::groups::AcceptedRollout;
 pub use state::pipeline::Bottleneck;

@@ -136,6 +136,9 @@ pub struct JobStatus {
     /// Their number. Between nodes, `evaluations` has only the first ones, and the others travel in pages.
     #[serde(default)]
     pub evaluation_count: usize,
+    /// Whether the evaluation of its newest step is still to come.
+    #[serde(default)]
+    pub awaits_evaluation: bool,
     /// Time of submission, on the submitting node's clock.
     pub at: Timestamp,
     /// Whether callers bring its tasks.
@@ -303,6 +306,7 @@ impl From<&Run<'_>> for JobStatus {
             failure: job.failure.clone(),
             evaluations: Vec::new(),
             evaluation_count: run.evaluation_count(),
+            awaits_evaluation: job.end.is_none() && job.steps > 0 && crate::ledger::due_phase(job).is_some(),
             at: first.at,
             callers: job.spec.has_callers_tasks(),
             group_size: job.spec.group_size,

@@ -3,6 +3,7 @@
 import { FACTS, browser, checkTiming, ensure, eventually, loaded, picture, run, show } from "./browser.mjs";
 
 const { links, servers, job, untrained, steps, groups, groupSize, evaluated } = FACTS;
+const all = steps * groups * groupSize + evaluated;
 const SEARCH_LIMIT_MS = 120_000;
 
 /** The answers of the servers that have one. */
@@ -71,13 +72,41 @@ for (const [node, link] of Object.entries(links)) {
     },
     async [`${node}: a filter searches all episodes`]() {
       const [oldest] = await rows(page);
-      await page.getByLabel("Task id or agent").fill(oldest.task);
+      await page.getByLabel("task id or agent").fill(oldest.task);
       await timed(`${node}: a search of the whole job`, async () => {
         await page.getByLabel("Step", { exact: true }).fill("");
-        await found(1, steps * groups * groupSize + evaluated);
+        await found(1, all);
       });
       ensure(JSON.stringify(await rows(page)) === JSON.stringify([oldest]), await rows(page), oldest);
-      await page.getByLabel("Task id or agent").fill("");
+      await page.getByLabel("task id or agent").fill("");
+    },
+    async [`${node}: only a link with texts searches the messages`]() {
+      const field = page.getByLabel("task id or agent");
+      const withText = Math.ceil((steps * groups) / 50);
+      if (node === "server") {
+        const ms = await timed("the first results of a text", async () => {
+          await field.fill("<b>heron</b>.*");
+          await page.getByText(/(Found|Reading them …) [1-9]\d? groups? among/).waitFor();
+        });
+        checkTiming(ms < 2000, ms);
+        await picture(page, "episodes-search");
+        await timed("a text in the whole job", () =>
+          eventually(async () => {
+            const more = page.getByRole("button", { name: "Show more" });
+            if (await more.isVisible()) await more.click();
+            ensure((await page.locator("main").innerText()).includes(`Found ${withText} groups among ${all.toLocaleString("en")} episodes`));
+          }, SEARCH_LIMIT_MS),
+        );
+        ensure((await rows(page)).every(({ task }) => /[05]0$/.test(task)), await rows(page));
+      } else {
+        const sent = page.waitForRequest(/data\/episodes/);
+        await field.fill("heron");
+        const request = await sent;
+        await found(0, all);
+        const forged = await page.request.get(`${request.url()}&text=heron`, { headers: await request.allHeaders() });
+        ensure(forged.status() === 403, forged.status());
+      }
+      await field.fill("");
     },
     async [`${node}: evaluations and untrained episodes are listed`]() {
       await timed(`${node}: an evaluation`, async () => {

@@ -1,8 +1,8 @@
 // The volunteer of a job that has lost its leader and was resumed.
 
-import { FACTS, browser, ensure, eventually, looks, run, show } from "./browser.mjs";
+import { FACTS, browser, ensure, eventually, loaded, looks, run, show } from "./browser.mjs";
 
-const { link, model, job, given, lost } = FACTS;
+const { link, own, model, job, given, lost } = FACTS;
 const chromium = await browser();
 const { page, faults } = await chromium.open();
 await page.goto(link);
@@ -24,6 +24,18 @@ await run({
     await show(page, "now");
     await page.getByText(`these are down: ${lost}`).first().waitFor();
     ensure(!faults.length, faults);
+  },
+  async "the volunteer's own pages ask for nothing that it may not read"() {
+    const { page, faults } = await chromium.open({ link: own, expected: ["404"] });
+    await page.goto(own);
+    await page.locator("h1").waitFor();
+    for (const name of ["now", "jobs", `episodes/${job}`, `job/${model}/${job}`]) {
+      await show(page, name);
+      await loaded(page);
+    }
+    await page.getByText("This node has no invitation").waitFor();
+    await looks(page, "volunteer-job");
+    ensure(!(await page.getByRole("button", { name: "Stop the job" }).count()) && !faults.length, faults);
   },
 });
 await chromium.close();

@@ -17,11 +17,16 @@ from local_pool import MODEL, Pool
 TESTS = pathlib.Path(__file__).parents[1]
 GROUP_SIZE = 4
 EVALUATED = 8
-# The list shows no tokens, and sampling them would take most of the time.
-AGENT = """
-import json, sys
-for line in sys.stdin:
-    print(json.dumps({"episode": json.loads(line)["episode"], "reward": 1}), flush=True)
+# Sampling would take most of the time, so only one task in fifty has a completion.
+AGENT = f"""
+import sys
+sys.path.insert(0, {str(TESTS.parent / "python")!r})
+import starling
+def solve(episode):
+    if episode.task["id"].endswith(("00", "50")):
+        episode.chat([{{"role": "user", "content": "A <b>Heron</b>.*"}}], max_tokens=1)
+    return 1
+starling.run(solve)
 """
 
 

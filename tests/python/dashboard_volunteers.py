@@ -56,7 +56,10 @@ def main() -> None:
         until(lambda: len(steps_of(pool.leader())) >= taken + 2)
         given = counted(pool, volunteer)
         assert given >= before, (given, before)
-        in_browser("volunteers.mjs", link=client.command("dashboard")["link"], model=MODEL, job=job, given=given, lost=lost)
+        links = {"link": client.command("dashboard")["link"], "own": volunteer.command("dashboard")["link"]}
+        in_browser("volunteers.mjs", model=MODEL, job=job, given=given, lost=lost, **links)
+        refused = [it for node in pool.nodes for it in node.status()["refused"]]
+        assert not refused, refused
 
 
 if __name__ == "__main__":

@@ -181,6 +181,12 @@ async fn a_volunteer_keeps_its_tokens_when_the_leader_dies_and_the_job_is_resume
 }
 
 #[tokio::test]
+async fn a_pause_for_the_battery_is_shown_and_links_expire() -> anyhow::Result<()> {
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    browser.run_python(&python()?, "dashboard_machine.py", &[], LIMIT).await
+}
+
+#[tokio::test]
 async fn a_job_that_is_resumed_after_another_is_shown_as_one() -> anyhow::Result<()> {
     let Some(browser) = Browser::find().await? else { return Ok(()) };
     browser.run_python(&python()?, "dashboard_resumed.py", &[], 2 * LIMIT).await

@@ -37,6 +37,7 @@ pub fn job(id: u8, name: &str) -> Job {
         end: None,
         failure: None,
         evaluation_metrics: Vec::new(),
+        awaits_evaluation: false,
         evaluations: Vec::new(),
         submitted: Timestamp(0),
         group_size: None,

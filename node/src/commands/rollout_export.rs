@@ -5,11 +5,14 @@ use anyhow::{Context, anyhow};
 use serde::Serialize;
 use starling_api::client::AdminClient;
 use starling_api::terminal::plain;
-use starling_api::types::episode_export::{EpisodeColumns, EpisodePageRequest, ExportedEpisode};
+use starling_api::types::episode_export::{
+    EpisodeColumns, EpisodeFilter, EpisodePageRequest, ExportedEpisode, LeftOut,
+};
 use starling_api::types::jobs::JobsQuery;
 use starling_api::{BadInput, print, routes};
 use starling_gateway::export::{ExportedRow, RowContent, RowDifference};
 use starling_protocol::NodeId;
+use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::words::count;
 use std::collections::BTreeMap;
 use std::io::{BufWriter, Write};
@@ -26,9 +29,25 @@ pub struct RolloutExportArgs {
     /// Write only episodes with at least this reward.
     #[arg(long, value_name = "REWARD", allow_negative_numbers = true)]
     min_reward: Option<f32>,
+    /// Write only episodes with at most this reward.
+    #[arg(long, value_name = "REWARD", allow_negative_numbers = true)]
+    max_reward: Option<f32>,
+    /// Write only the episodes of this step.
+    #[arg(long, value_name = "N")]
+    step: Option<u64>,
+    /// Write only episodes with this end, such as max_tokens.
+    #[arg(long, value_parser = parse_end)]
+    end: Option<EpisodeEnd>,
+    /// Write only episodes whose messages or output contain this text, in any letter case.
+    #[arg(long)]
+    text: Option<String>,
     /// Also write the episodes of evaluations. Training on them would spoil the held-out tasks.
     #[arg(long)]
     evaluations: bool,
+}
+
+fn parse_end(name: &str) -> serde_json::Result<EpisodeEnd> {
+    serde_json::from_value(name.into())
 }
 
 /// What became of the job's episodes.
@@ -39,8 +58,8 @@ struct Summary {
     with_images: usize,
     /// The ids of the rows that would not train as their episodes did.
     rows_with_other_tokens: BTreeMap<RowDifference, Vec<String>>,
-    evaluations_left_out: usize,
-    below_min_reward: usize,
+    #[serde(flatten)]
+    left_out: LeftOut,
     without_completion: usize,
     deleted: usize,
     unreachable: Vec<NodeId>,
@@ -72,7 +91,10 @@ pub async fn export(client: &AdminClient, args: &RolloutExportArgs, json: bool) 
         tempfile::Builder::new().suffix(".partial").make_in(directory, |path| std::fs::File::create_new(path));
     let mut file = BufWriter::new(partial.with_context(cannot_write).map_err(BadInput::wrap)?);
     let mut summary = Summary::default();
-    let mut request = EpisodePageRequest { job, cursor: None, unreachable: Vec::new() };
+    let RolloutExportArgs { step, min_reward, max_reward, end, .. } = *args;
+    let (evaluation, text) = ((!args.evaluations).then_some(false), args.text.clone());
+    let filter = EpisodeFilter { evaluation, step, min_reward, max_reward, end, text };
+    let mut request = EpisodePageRequest { job, cursor: None, unreachable: Vec::new(), filter };
     // The log has the number of an evaluation's episodes, but not their ids.
     let jobs = client.call(routes::JOBS, JobsQuery::ALL).await?;
     let evaluations = jobs.known().filter(|it| it.job == job && args.evaluations).flat_map(|it| &it.evaluations);
@@ -81,11 +103,14 @@ pub async fn export(client: &AdminClient, args: &RolloutExportArgs, json: bool) 
     loop {
         let page = client.call_long(routes::EXPORT_EPISODES, &request, || "it fetches episodes".into()).await?;
         summary.deleted += page.missing;
+        summary.left_out.evaluations_left_out += page.left_out.evaluations_left_out;
+        summary.left_out.below_min_reward += page.left_out.below_min_reward;
+        summary.left_out.filtered_out += page.left_out.filtered_out;
+        unseen_evaluations = unseen_evaluations.saturating_sub(page.evaluations);
         for episode in &page.episodes {
-            unseen_evaluations = unseen_evaluations.saturating_sub(episode.columns.evaluation.into());
-            write_episode(episode, args, &mut file, &mut summary).with_context(cannot_write)?;
+            write_episode(episode, &mut file, &mut summary).with_context(cannot_write)?;
         }
-        request = EpisodePageRequest { job, cursor: page.next, unreachable: page.unreachable };
+        (request.cursor, request.unreachable) = (page.next, page.unreachable);
         if request.cursor.is_none() {
             break;
         }
@@ -96,18 +121,9 @@ pub async fn export(client: &AdminClient, args: &RolloutExportArgs, json: bool) 
     print(json, &summary, || summary.in_words(&args.out))
 }
 
-fn write_episode(
-    episode: &ExportedEpisode,
-    args: &RolloutExportArgs,
-    file: &mut impl Write,
-    summary: &mut Summary,
-) -> std::io::Result<()> {
+fn write_episode(episode: &ExportedEpisode, file: &mut impl Write, summary: &mut Summary) -> std::io::Result<()> {
     let ExportedEpisode { columns, conversations, rows } = episode;
-    if columns.evaluation && !args.evaluations {
-        summary.evaluations_left_out += 1;
-    } else if args.min_reward.is_some_and(|least| columns.reward.is_none_or(|reward| reward < least)) {
-        summary.below_min_reward += 1;
-    } else if columns.turns == 0 {
+    if columns.turns == 0 {
         summary.without_completion += 1;
     } else {
         summary.episodes += 1;
@@ -146,8 +162,9 @@ impl Summary {
         )];
         let remarks = [
             ("written with [image] in place of each image", self.with_images),
-            ("of evaluations left out; --evaluations includes them", self.evaluations_left_out),
-            ("left out by --min-reward", self.below_min_reward),
+            ("of evaluations left out; --evaluations includes them", self.left_out.evaluations_left_out),
+            ("left out by --min-reward", self.left_out.below_min_reward),
+            ("left out by the other filters", self.left_out.filtered_out),
             ("left out because the agent got no completion", self.without_completion),
             ("not found: already deleted, or stored only on nodes that are offline", self.deleted),
         ];

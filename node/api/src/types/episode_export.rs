@@ -14,6 +14,31 @@ pub struct EpisodePageRequest {
     /// The previous page's `unreachable`. These nodes are not asked again.
     #[serde(default)]
     pub unreachable: Vec<NodeId>,
+    #[serde(default)]
+    pub filter: EpisodeFilter,
+}
+
+/// Which episodes are wanted. They must meet all conditions that are set.
+#[derive(Clone, Debug, Default, Serialize, Deserialize, JsonSchema)]
+#[serde(default, deny_unknown_fields)]
+pub struct EpisodeFilter {
+    /// True for only the episodes of evaluations, and false for only the others.
+    pub evaluation: Option<bool>,
+    pub step: Option<u64>,
+    /// An episode without a reward meets neither bound.
+    pub min_reward: Option<f32>,
+    pub max_reward: Option<f32>,
+    pub end: Option<EpisodeEnd>,
+    /// A text that a message or the agent's output contains, in any letter case.
+    pub text: Option<String>,
+}
+
+/// The numbers of stored episodes that a filter has left out, each under the first cause that applies.
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, JsonSchema)]
+pub struct LeftOut {
+    pub evaluations_left_out: usize,
+    pub below_min_reward: usize,
+    pub filtered_out: usize,
 }
 
 /// Where a page begins. The episodes of the steps come first, and then those that no step took.
@@ -30,6 +55,9 @@ pub struct EpisodePage {
     pub episodes: Vec<ExportedEpisode>,
     /// The number of this page's episodes that no reachable node stores any more.
     pub missing: usize,
+    pub left_out: LeftOut,
+    /// The number of this page's stored episodes that belong to evaluations, including those that were left out.
+    pub evaluations: usize,
     /// The nodes that have not answered so far.
     pub unreachable: Vec<NodeId>,
     /// Null after the last page.
@@ -55,6 +83,9 @@ pub struct EpisodeColumns {
     pub group: String,
     pub task_set: String,
     pub task_id: String,
+    /// The task's row as the text of a JSON object, because the columns may differ between sets. A value of more than
+    /// 64 KiB is replaced by its length. Null if a caller brought the task, or if no node has its set any more.
+    pub task: Option<String>,
     pub evaluation: bool,
     /// The job's step that took the episode, or whose version it evaluated; 0 for another episode.
     pub step: u64,

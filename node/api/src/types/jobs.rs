@@ -151,6 +151,9 @@ pub struct Job {
     /// For each evaluation, its metrics under the tags of `starling job export`.
     #[serde(default)]
     pub evaluation_metrics: Vec<BTreeMap<String, f64>>,
+    /// Whether the evaluation of its newest step is still to come.
+    #[serde(default)]
+    pub awaits_evaluation: bool,
     pub submitted: Timestamp,
     /// The number of episodes in a group; null if callers bring the tasks, or the job is supervised.
     pub group_size: Option<u32>,
@@ -230,6 +233,7 @@ impl Job {
             failure: job.failure.clone(),
             evaluations: job.evaluations.clone(),
             evaluation_metrics: job.evaluations.iter().map(|it| Point::of_evaluation(it, 0.0).values).collect(),
+            awaits_evaluation: job.awaits_evaluation,
             submitted: job.at,
             group_size: (!job.callers && !is_supervised && job.group_size > 0).then_some(job.group_size),
             best: job.best,

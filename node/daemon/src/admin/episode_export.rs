@@ -1,9 +1,10 @@
 //! `POST /jobs/episodes`: a job's episodes a page at a time, so that an export's memory does not grow with their number.
 
+use super::episode_texts::{has_text, task_rows, without_long_values};
 use crate::error::AdminError;
 use crate::node::Node;
 use starling_api::types::episode_export::{
-    EpisodeColumns, EpisodeCursor, EpisodePage, EpisodePageRequest, ExportedEpisode,
+    EpisodeColumns, EpisodeCursor, EpisodeFilter, EpisodePage, EpisodePageRequest, ExportedEpisode, LeftOut,
 };
 use starling_api::types::rollouts::group_name;
 use starling_core::runtime::blocking;
@@ -16,6 +17,7 @@ use starling_protocol::run::Run;
 use starling_protocol::wire::episodes::StepBatch;
 use starling_protocol::{JobId, NodeId, RolloutId};
 use starling_storage::{consumed, steps};
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 /// A rollout has at most 4 MiB.
@@ -30,7 +32,7 @@ struct PageIds {
 }
 
 pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<EpisodePage, AdminError> {
-    let EpisodePageRequest { job, cursor, mut unreachable } = request;
+    let EpisodePageRequest { job, cursor, mut unreachable, filter } = request;
     let state = state_with(&node, job)?;
     let run = state.run(job).ok_or_else(|| AdminError::missing(format!("job {job} was deleted")))?;
     let (jobs, origin): (Vec<JobState>, _) = (run.jobs().cloned().collect(), run.origin().filter(|_| !run.trains()));
@@ -39,10 +41,18 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
     let mut asked = node.core.invited().holders();
     asked.retain(|holder| !unreachable.contains(holder) && node.core.invited().has_for(model, *holder));
     let mut answering = asked.clone();
-    let PageIds { ids, step, next } = match cursor {
-        None => of_step(&node, &run, run.first_step() + 1, 0).await?,
-        Some(EpisodeCursor::Step { number, offset }) => of_step(&node, &run, number, offset).await?,
-        Some(EpisodeCursor::Untrained { submission, after }) => {
+    let (first, after_steps) = (run.first_step() + 1, EpisodeCursor::Untrained { submission: 0, after: None });
+    let start = match filter.step {
+        _ if filter.evaluation == Some(true) => after_steps,
+        Some(step) if step < first => after_steps,
+        step => EpisodeCursor::Step { number: step.unwrap_or(first), offset: 0 },
+    };
+    let PageIds { ids, step, next } = match cursor.unwrap_or(start) {
+        EpisodeCursor::Step { number, .. } if filter.step.is_some_and(|step| step != number) => {
+            PageIds { ids: Vec::new(), step: None, next: Some(after_steps) }
+        }
+        EpisodeCursor::Step { number, offset } => of_step(&node, &run, number, offset).await?,
+        EpisodeCursor::Untrained { submission, after } => {
             untrained(&node, &jobs, submission, after, &mut answering).await?
         }
     };
@@ -50,7 +60,9 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
     found.sort_by_key(|rollout| ids.iter().position(|id| *id == rollout.id));
     unreachable.extend(asked.into_iter().filter(|holder| !answering.contains(holder)));
     let missing = ids.len() - found.len();
-    let export = move |VerifiedRollout { id, mut rollout, .. }| {
+    let evaluations = found.iter().filter(|it| it.rollout.purpose != Purpose::Train).count();
+    let tasks = tasks_of(&node, &jobs, &found).await;
+    let export = move |VerifiedRollout { id, mut rollout, .. }, left_out: &mut LeftOut| {
         let job = jobs.iter().find(|job| job.job == rollout.job).unwrap_or(&jobs[0]);
         let evaluated = match rollout.purpose {
             Purpose::Eval { phase, .. } => origin.as_ref().map_or(job.step_of(phase), |origin| origin.step),
@@ -65,10 +77,44 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
             // Only a step records the judges' scores, and the agent's own reward is just a part of the job's.
             rollout.unscored = true;
         }
-        exported(&format, id, &rollout, step.as_ref().map_or(evaluated, |(number, _)| *number))
+        let task = tasks.get(&set_of(&rollout)).and_then(|rows| rows.get(&rollout.task.index)).cloned();
+        let columns = columns(id, &rollout, step.as_ref().map_or(evaluated, |(number, _)| *number), task);
+        exported(&format, &rollout, columns, &filter, left_out)
     };
-    let episodes = blocking(move || found.into_iter().map(export).collect()).await.map_err(AdminError::failed)?;
-    Ok(EpisodePage { episodes, missing, unreachable, next })
+    let export_all = move || {
+        let mut left_out = LeftOut::default();
+        (found.into_iter().filter_map(|rollout| export(rollout, &mut left_out)).collect(), left_out)
+    };
+    let (episodes, left_out) = blocking(export_all).await.map_err(AdminError::failed)?;
+    Ok(EpisodePage { episodes, missing, left_out, evaluations, unreachable, next })
+}
+
+/// A submission, one of its sets, and whether the held-out part is meant.
+type SetOfJob = (JobId, String, bool);
+
+fn set_of(rollout: &Rollout) -> SetOfJob {
+    (rollout.job, rollout.task.set.clone(), rollout.purpose != Purpose::Train)
+}
+
+/// The rows of the rollouts' tasks, as far as a node has them.
+async fn tasks_of(
+    node: &Node,
+    jobs: &[JobState],
+    rollouts: &[VerifiedRollout],
+) -> BTreeMap<SetOfJob, BTreeMap<u32, String>> {
+    let mut wanted: BTreeMap<SetOfJob, BTreeSet<u32>> = BTreeMap::new();
+    for VerifiedRollout { rollout, .. } in rollouts {
+        wanted.entry(set_of(rollout)).or_default().insert(rollout.task.index);
+    }
+    let mut found = BTreeMap::new();
+    for (set, rows) in wanted {
+        let Some(job) = jobs.iter().find(|job| job.job == set.0) else { continue };
+        match task_rows(node, &job.spec, (&set.1, set.2), rows, without_long_values).await {
+            Ok(rows) => found.extend(rows.map(|rows| (set, rows))),
+            Err(error) => tracing::debug!(%error, "an export cannot read a task set"),
+        }
+    }
+    found
 }
 
 fn state_with(node: &Node, job: JobId) -> Result<Arc<ModelState>, AdminError> {
@@ -126,20 +172,47 @@ async fn untrained(
     Ok(PageIds { ids, step: None, next })
 }
 
-fn exported(format: &ChatFormat, id: RolloutId, rollout: &Rollout, step: u64) -> ExportedEpisode {
-    let evaluation = rollout.purpose != Purpose::Train;
-    let columns = EpisodeColumns {
+fn columns(id: RolloutId, rollout: &Rollout, step: u64, task: Option<String>) -> EpisodeColumns {
+    EpisodeColumns {
         rollout: id,
         group: group_name(rollout),
         task_set: rollout.task.set.clone(),
         task_id: rollout.task.id.clone(),
-        evaluation,
+        task,
+        evaluation: rollout.purpose != Purpose::Train,
         step,
         reward: (!rollout.unscored).then(|| rollout.reward.value()),
         end: rollout.end(),
         turns: rollout.turns.len(),
         metrics: serde_json::to_string(&rollout.metrics).unwrap_or_default(),
+    }
+}
+
+/// The episode with its messages, unless `filter` leaves it out.
+fn exported(
+    format: &ChatFormat,
+    rollout: &Rollout,
+    columns: EpisodeColumns,
+    filter: &EpisodeFilter,
+    left_out: &mut LeftOut,
+) -> Option<ExportedEpisode> {
+    let cause = if columns.evaluation && filter.evaluation == Some(false) {
+        &mut left_out.evaluations_left_out
+    } else if filter.min_reward.is_some_and(|least| columns.reward.is_none_or(|reward| reward < least)) {
+        &mut left_out.below_min_reward
+    } else {
+        let fits = filter.evaluation.is_none_or(|evaluation| evaluation == columns.evaluation)
+            && filter.step.is_none_or(|step| step == columns.step)
+            && filter.max_reward.is_none_or(|most| columns.reward.is_some_and(|reward| reward <= most))
+            && filter.end.is_none_or(|end| end == columns.end);
+        let conversations = fits.then(|| format.transcript(&rollout.timelines, &rollout.turns));
+        let wanted = |all: &Vec<_>| filter.text.as_ref().is_none_or(|text| has_text(all, &rollout.output, text));
+        if let Some(conversations) = conversations.filter(wanted) {
+            let rows = starling_gateway::export::rows(format, rollout);
+            return Some(ExportedEpisode { columns, conversations, rows });
+        }
+        &mut left_out.filtered_out
     };
-    let conversations = format.transcript(&rollout.timelines, &rollout.turns);
-    ExportedEpisode { columns, conversations, rows: starling_gateway::export::rows(format, rollout) }
+    *cause += 1;
+    None
 }

@@ -273,8 +273,14 @@ pub(super) async fn steps(node: Node, model: ModelName, query: StepsQuery) -> Re
     let jobs: Vec<Job> = jobs.iter().map(|job| Job::new(&model, job)).collect();
     let job_of = |step: &StepSummary| jobs.iter().find(|job| job.job == step.job);
     let flat = steps.iter().filter(|_| query.flat);
-    let flat_metrics =
-        flat.clone().map(|step| Point::of_step(step, job_of(step).is_none_or(|job| job.has_kl_penalty)).values);
+    let flat_metrics = flat.clone().map(|step| {
+        let job = job_of(step);
+        let mut evaluations = job.into_iter().flat_map(|job| job.evaluations.iter().zip(&job.evaluation_metrics));
+        let mut values =
+            evaluations.rfind(|(it, _)| it.step == step.step).map(|(_, it)| it.clone()).unwrap_or_default();
+        values.extend(Point::of_step(step, job.is_none_or(|job| job.has_kl_penalty)).values);
+        values
+    });
     let notices = flat.map(|step| {
         let group_size = job_of(step).and_then(|job| job.group_size);
         warnings(&step.metrics, group_size.map(u64::from)).into_iter().chain(alarm(&step.metrics)).collect()

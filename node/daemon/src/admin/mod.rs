@@ -3,6 +3,7 @@
 mod agents;
 pub(crate) mod connect;
 mod episode_export;
+pub(crate) mod episode_texts;
 mod export;
 mod export_gguf;
 pub(crate) mod job_progress;

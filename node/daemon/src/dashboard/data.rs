@@ -36,9 +36,28 @@ impl Page {
     pub(super) async fn read(&self, path: &str, session: Session) -> Result<Value, AdminError> {
         let quotes = if session.rights.sees_texts() { Quotes::Shown } else { Quotes::Hidden };
         let (what, rest) = path.split_once(['/', '?']).unwrap_or((path, ""));
+        let model = rest.split('?').next().and_then(|rest| match what {
+            "steps" => rest.parse::<ModelName>().ok(),
+            "specs" | "tasks" => rest.split_once('/')?.1.parse().ok(),
+            _ => None,
+        });
+        // The servers would refuse, and report each attempt to their owner.
+        if model.is_some_and(|model| !self.node.core.invited().has_for(&model, self.node.core.node())) {
+            return Err(AdminError::missing("only invited nodes may read a job's steps, settings and tasks"));
+        }
         let data = match what {
             "agents" => self.agents(path, quotes).await,
-            "episodes" => to_json(&self.episodes(query(path)?).await?),
+            "episodes" => {
+                let query: super::episodes::EpisodesQuery = query(path)?;
+                // Searches would reveal the texts word by word.
+                if query.text.is_some() && quotes == Quotes::Hidden {
+                    return Err(AdminError::new(
+                        StatusCode::FORBIDDEN,
+                        "this link cannot search the texts of episodes",
+                    ));
+                }
+                to_json(&self.episodes(query).await?)
+            }
             "leader" => self.at_leader(rest, quotes).await,
             "now" => self.now(quotes).await,
             "own" => self.own_work().await,

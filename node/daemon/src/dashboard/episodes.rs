@@ -2,20 +2,27 @@
 
 use super::Page;
 use super::data::unreported;
+use crate::admin::episode_texts::has_text;
 use crate::error::AdminError;
 use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use starling_core::Recency;
+use starling_core::runtime::blocking;
+use starling_gateway::Backend;
 use starling_protocol::assignment::{EvalPhase, Purpose};
 use starling_protocol::collection::CALLERS_SET;
 use starling_protocol::job::JobSpec;
+use starling_protocol::rollout::VerifiedRollout;
 use starling_protocol::status::JobStatus;
 use starling_protocol::wire::episodes::{EpisodeSummary, StepBatch};
 use starling_protocol::wire::history::RunDetails;
 use starling_protocol::{JobId, ModelName, NodeId, PolicyVersion, RolloutId};
+use std::collections::BTreeSet;
 
 /// The most episodes in a page of those that no step has used: 1,024 × about 300 bytes.
 const UNTRAINED_MAX: u32 = 1024;
+/// The rollouts that a search holds at once, of at most 4 MiB each.
+const SEARCHED_AT_ONCE: usize = 64;
 
 #[derive(Debug, Deserialize)]
 pub(super) struct EpisodesQuery {
@@ -28,6 +35,8 @@ pub(super) struct EpisodesQuery {
     count: Option<u32>,
     /// The `next` of the previous page.
     after: Option<RolloutId>,
+    /// A text to look for in the episodes' messages.
+    pub(super) text: Option<String>,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -41,6 +50,8 @@ pub(super) struct EpisodeList {
     next: Option<RolloutId>,
     /// Whether this node cannot list the job's episodes, and shows some of those that it ran instead.
     own: bool,
+    /// The episodes that contain the query's text.
+    with_text: BTreeSet<RolloutId>,
 }
 
 #[derive(Debug, Serialize)]
@@ -110,10 +121,12 @@ impl Submission {
 
 impl Page {
     pub(super) async fn episodes(&self, query: EpisodesQuery) -> Result<EpisodeList, AdminError> {
-        let EpisodesQuery { job, model, step, count, after } = query;
+        let EpisodesQuery { job, model, step, count, after, text } = query;
         let core = &self.node.core;
         if !core.invited().has_for(&model, core.node()) {
-            return self.own_list(&model, job).await;
+            let list = self.own_list(&model, job).await?;
+            let ids: Vec<_> = list.batches.iter().flat_map(|it| &it.episodes).map(|it| it.summary.id).collect();
+            return Ok(EpisodeList { with_text: self.with_text(&model, &ids, text, &mut Vec::new()).await?, ..list });
         }
         let run = core.run(&model, job, Recency::Any).await.map_err(AdminError::failed)?;
         let RunDetails { status, spec, .. } = run.ok_or_else(|| unreported(&model, job))?;
@@ -134,6 +147,7 @@ impl Page {
         };
         let ids: Vec<RolloutId> = batches.iter().flat_map(|batch| &batch.consumed).copied().collect();
         let mut found = core.summaries(&model, &ids, &mut answering).await;
+        list.with_text = self.with_text(&model, &ids, text, &mut answering).await?;
         list.missing = ids.len() - found.len();
         list.unreachable = holders.into_iter().filter(|holder| !answering.contains(holder)).collect();
         for (back, batch) in (0..).zip(batches) {
@@ -153,6 +167,29 @@ impl Page {
             list.batches.push(Batch { step, ..Batch::new(job, &submissions, summaries) });
         }
         Ok(list)
+    }
+
+    /// Those of `ids` whose episodes contain `text`. Holders may lack the model's tokenizer, so this node decodes them.
+    async fn with_text(
+        &self,
+        model: &ModelName,
+        ids: &[RolloutId],
+        text: Option<String>,
+        holders: &mut Vec<NodeId>,
+    ) -> Result<BTreeSet<RolloutId>, AdminError> {
+        let mut found = BTreeSet::new();
+        let Some(text) = text else { return Ok(found) };
+        let format = Backend::chat_format(&*self.node.backend, model).await.map_err(AdminError::failed)?;
+        for ids in ids.chunks(SEARCHED_AT_ONCE) {
+            let (rollouts, format, text) =
+                (self.node.core.rollouts().search(ids, holders).await, format.clone(), text.clone());
+            let matching = move |VerifiedRollout { id, rollout, .. }| {
+                has_text(&format.transcript(&rollout.timelines, &rollout.turns), &rollout.output, &text).then_some(id)
+            };
+            let search = move || rollouts.into_iter().filter_map(matching).collect::<Vec<_>>();
+            found.extend(blocking(search).await.map_err(AdminError::failed)?);
+        }
+        Ok(found)
     }
 
     /// `None` if the job was resumed, and no member of its model's group tells this node how. `spec` is its newest.

@@ -1,11 +1,10 @@
 //! The text of a job's tasks. A rollout names its task only by its row in the set.
 
 use super::Page;
+use crate::admin::episode_texts::task_rows;
 use crate::error::AdminError;
 use serde::{Deserialize, Serialize};
 use serde_json::value::RawValue;
-use starling_core::runtime::blocking;
-use starling_core::task_sets::{Span, TaskReadError, TaskReader};
 use starling_protocol::job::JobSpec;
 use starling_protocol::task_line::columns;
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,29 +39,14 @@ impl Page {
         let rows = rows.ok().filter(|rows| rows.len() <= ROWS_MAX).ok_or_else(|| {
             AdminError::bad(format!("rows: expected at most {ROWS_MAX} numbers, got {:?}", query.rows))
         })?;
-        let set = spec.tasks.iter().find(|set| set.name == query.set);
-        let file = set.and_then(|set| match query.heldout {
-            true => Some((set.heldout.as_ref()?, &set.heldout_index)),
-            false => Some((&set.train, &set.train_index)),
-        });
-        let (file, index) =
-            file.ok_or_else(|| AdminError::missing("the job does not store this task; its caller brought it"))?;
-        let core = &self.node.core;
-        let (reader, sources) = (TaskReader::new(core.blobs().clone()), core.models().sources_of(&spec.model));
-        let read = async {
-            let (index, mut found) = (reader.index(file, index.as_ref(), &sources).await?, BTreeMap::new());
-            for (row, task) in rows.into_iter().filter_map(|row| Some((row, index.get(row)?))) {
-                let line = reader.line(&Span::new(file, task.line), || sources.clone()).await?;
-                found.insert(row, blocking(move || fields_of(&line)).await?);
-            }
-            Ok(found)
-        };
-        read.await.map_err(|error: TaskReadError| {
-            tracing::debug!(%error, "the dashboard cannot read a task set");
-            AdminError::missing(
-                "no node provides these tasks, which are deleted with their job or replaced by a resume",
-            )
-        })
+        let found =
+            task_rows(&self.node, spec, (&query.set, query.heldout), rows, fields_of).await.map_err(|error| {
+                tracing::debug!(%error, "the dashboard cannot read a task set");
+                AdminError::missing(
+                    "no node provides these tasks, which are deleted with their job or replaced by a resume",
+                )
+            })?;
+        found.ok_or_else(|| AdminError::missing("the job does not store this task; its caller brought it"))
     }
 }
 

@@ -139,7 +139,7 @@ pub(crate) struct Evaluation {
 }
 
 /// The evaluation that the job needs before it goes on, if any.
-fn due_phase(job: &JobState) -> Option<EvalPhase> {
+pub(crate) fn due_phase(job: &JobState) -> Option<EvalPhase> {
     let settings = &job.spec.evaluate;
     let is_between_steps = job.steps > 0 && job.steps < job.spec.steps;
     let phases = [

@@ -16,7 +16,8 @@ const STEPS_MAX = 64;
  * }} Group
  * @typedef {{ newest: number, oldest: number, untrained: boolean }} Scope  the steps to read, and whether the rest follows
  * @typedef {Map<string, [number, number]>} Ranges  the lowest and the highest reward of each task set, as far as it was read
- * @typedef {{ ranges: Ranges, matches: (group: Group) => boolean, usesRanges: boolean }} Filter
+ * @typedef {{ ranges: Ranges, matches: (group: Group) => boolean, usesRanges: boolean, text: string }} Filter
+ *   `text` is what the node looks for in the messages
  */
 
 export class Search {
@@ -37,7 +38,7 @@ export class Search {
 
   /** @param {any} job @param {Scope} scope @param {Filter} filter @param {() => void} changed */
   constructor(job, scope, filter, changed) {
-    this.path = `data/episodes?${new URLSearchParams({ model: job.model })}`;
+    this.path = `data/episodes?${new URLSearchParams({ model: job.model, ...(filter.text && { text: filter.text }) })}`;
     /** @type {string[]} */
     this.submissions = [...job.submissions];
     /** What is left to read. */
@@ -111,7 +112,11 @@ export class Search {
     this.own = page.own;
     this.missing += page.missing;
     for (const node of page.unreachable) this.unreachable.add(node);
-    for (const batch of page.batches) this.read += batch.episodes.length;
+    const withText = new Set(page.with_text);
+    for (const episode of page.batches.flatMap((/** @type {any} */ batch) => batch.episodes)) {
+      episode.hasText = withText.has(episode.id);
+      this.read += 1;
+    }
     return page;
   }
 

@@ -122,7 +122,8 @@ function currentSearch(view, job) {
     // The search of a single step needs the rewards that earlier searches have seen.
     const ranges = kept(view, `ranges ${job.job}`, () => /** @type {Ranges} */ (new Map()));
     const usesRanges = [KINDS.low, KINDS.high].includes(state.kind);
-    const search = new Search(job, scope(view, job), { ranges, usesRanges, matches: (group) => fits(view, group, ranges) }, view.redraw);
+    const text = view.session.sees_texts ? (state.text ?? "").trim() : "";
+    const search = new Search(job, scope(view, job), { ranges, usesRanges, text, matches: (group) => fits(view, group, ranges) }, view.redraw);
     Object.assign(state, { choices, progress, newest: search, follows: !values.some(Boolean) });
     if (isChanged) state.shown = search;
     // After a step, the former rows stay until the new ones are complete.
@@ -142,7 +143,7 @@ function scope(view, job) {
 
 /** @param {Search} search */
 function summary({ busy, groups, read, isComplete }) {
-  if (busy) return `Reading them … ${count(read, "episode")} so far.`;
+  if (busy) return `Reading them … ${count(groups.length, "group")} among ${count(read, "episode")} so far.`;
   const found = `Found ${count(groups.length, "group")} among ${isComplete ? "" : "the newest "}${count(read, "episode")}.`;
   const mixed = groups.filter((group) => group.low < group.high).length;
   return groups.length ? `${found} The rewards differ in ${mixed}.` : found;
@@ -186,7 +187,7 @@ function scopeFilters(view, job) {
 function filters(view, job) {
   const sets = (spec(view, job).value?.tasks ?? []).map((/** @type {any} */ set) => set.name);
   return [
-    field(view, "text", "Task id or agent", { type: "search" }),
+    field(view, "text", view.session.sees_texts ? "Text, task id or agent" : "Task id or agent", { type: "search" }),
     sets.length > 1 && choose(view, "set", "Set", sets),
     choose(view, "kind", "Rewards", Object.values(KINDS)),
     episodeFilters(view),
@@ -207,7 +208,7 @@ function useOf(group) {
 /** @param {View} view @param {any} episode */
 function isMatch(view, episode) {
   const text = (view.state.text ?? "").trim().toLowerCase();
-  return `${episode.task.id} ${episode.agent}`.toLowerCase().includes(text) && matches(view, episode);
+  return (episode.hasText || `${episode.task.id} ${episode.agent}`.toLowerCase().includes(text)) && matches(view, episode);
 }
 
 /** The entries of the menu of rewards that describe a group. @param {Group} group @param {Ranges} ranges */

@@ -33,6 +33,8 @@ function view(view) {
     ];
   }
   const timed = view.told("now")?.running.find((/** @type {any} */ j) => j.job === job.job);
+  // The servers tell a job's settings only to invited nodes.
+  if (job.groups_per_step === null) return forVolunteer(job, timed?.left_ms);
   const own = ownSteps(view, job);
   const run = runSteps(view, job);
   const sets = [
@@ -117,6 +119,16 @@ function view(view) {
     run.length > 1 && means(run),
     !job.dropped && job.kept.length > 0 && section("What does it keep?", keptVersions(job)),
     section("Settings", settings(view, job)),
+  ];
+}
+
+/** @param {any} job @param {number | undefined} leftMs */
+function forVolunteer(job, leftMs) {
+  const why = "This node has no invitation, so it sees neither the job's curves nor its settings.";
+  return [
+    headline({ tone: job.end ? "calm" : "good", text: `${job.name}: ${progress(job, leftMs)}.`, why }),
+    bar(job.steps, job.of, `${job.steps} of ${count(job.of, "step")}`),
+    h("p", { key: "own" }, h("a", { href: "#/machine" }, "What this machine has contributed")),
   ];
 }
 
