@@ -17,7 +17,7 @@ parts_of() {
     mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs forks guest suspension ;;
     engines) echo slow engines scaling engine_install pairs int4 images verification volunteers ;;
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
-    ecosystem) echo conformance environments notebook comparisons exports ;;
+    ecosystem) echo conformance environments frameworks published notebook comparisons exports ;;
     packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
     by_name) echo learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up previous_release ;;
   esac
@@ -47,6 +47,13 @@ notebook() {
   "$venv/bin/pip" install --quiet --disable-pip-version-check --no-deps trl==1.21.0 || return
   PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" "$venv/bin/python" tests/python/notebook.py "$target"
 }
+# with_packages NAME MODULE...: runs modules of tests/python with the packages of requirements-NAME.txt.
+with_packages() {
+  environment "$target/venv-$1" "tests/python/requirements-$1.txt" &&
+    (cd tests/python && PATH="$target/release:$target/venv-$1/bin:$PATH" python3 -m unittest -v "${@:2}")
+}
+frameworks() { debian_packages r-base-core && with_packages frameworks frameworks.Frameworks data_frames; }
+published() { with_packages published published_environments; }
 # TRL and Optuna lie beside the engine's PyTorch, and not in its environment, which stays as users get it.
 with_trl() {
   # `datasets` fingerprints with dill, which knows installed modules by this directory's name.
@@ -163,7 +170,7 @@ shared_engines() {
   install_cuda_stub && STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" PATH="$target/release:$PATH" python3 tests/python/shared_engines.py
 }
 forks() (
-  environment "$target/venv" examples/agents/python/requirements.txt || return
+  environment "$target/venv" tests/python/requirements.txt || return
   export STARLING_TEST_PYTHON="$target/venv/bin/python"
   STARLING_TEST_PYTHON_ENGINE="$(scripts/engine_cpu.sh)" && export STARLING_TEST_PYTHON_ENGINE &&
     PATH="$target/release:$PATH" python3 tests/python/resuming.py ExactnessInPyTorch && STARLING_TEST_TIMING=1 ignored dashboard

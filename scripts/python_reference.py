@@ -25,7 +25,7 @@ The signatures above also use these aliases:
 """
 SECTIONS = {
     "Training": "train preview attach resume evaluate jobs install_engines copy_model drop_model where TaskSet Job Step Evaluation Preview",
-    "Agents": "run Episode Message Result Environment Tool ToolRun",
+    "Agents": "run Episode Message Result Environment Verifiers Tool ToolRun",
     "Studies": "study Study Trial Conclusion",
     "Exceptions": "Error EpisodeError BudgetExceeded ModelError Unavailable",
 }

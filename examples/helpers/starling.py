@@ -17,15 +17,18 @@ model, unless it is `starling.Unavailable`, which blames the environment. What `
 `episode.use_tools(messages, [function])` lets the model call Python functions until it answers.
 
 OpenAI's and Anthropic's SDKs, and coding agents like Claude Code, find the episode's model in their environment.
+An existing agent with clients and a model of its own runs within `with episode.redirect():`. `solve` may be `async`.
 """
 
 from __future__ import annotations
 
 import base64
 import contextlib
+import contextvars
 import dataclasses
 import enum
 import functools
+import importlib.util
 import inspect
 import io
 import json
@@ -40,7 +43,7 @@ import typing
 import urllib.error
 import urllib.request
 import uuid
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Literal, Protocol
 
 if typing.TYPE_CHECKING:
@@ -57,6 +60,9 @@ _TOOL_IMAGE_BYTES_MAX = 16 << 20
 _TOOLS_WITH_METRICS_MAX = 24
 # Threads for `asyncio.to_thread`, whose default of a few would limit the concurrent episodes. They start on demand.
 _THREADS_MAX = 1024
+_MODEL_ROUTE = re.compile(r"/(chat/completions|completions|responses|messages|messages/count_tokens)$")
+# A provider's keys and account must not reach the node, so other headers are left out.
+_REDIRECTED_HEADERS = ("accept", "anthropic-beta", "anthropic-version", "idempotency-key", "user-agent")
 
 
 class Unavailable(Exception):
@@ -115,7 +121,7 @@ class Environment(Protocol):
     """
 
     def reset(self, *, seed: int | None, options: dict[str, Any]) -> tuple[str, dict[str, Any]]:
-        """Gets the episode's `environment_seed` and its task, and returns `(observation, info)`."""
+        """Gets the episode's `environment_seed` and its task, as far as it has these arguments, and returns `(observation, info)`."""
 
     def step(self, action: str) -> tuple[str, float, bool, bool, dict[str, Any]]:
         """Returns `(observation, reward, terminated, truncated, info)`. The episode reports `info["metrics"]`, if there are any."""
@@ -197,7 +203,9 @@ class Episode:
     environment_seed: int | None = None
     """A seed for the environment, which the episodes of a group share."""
     request_fields: dict[str, Any] = dataclasses.field(default_factory=dict)
-    """The `chat_template_kwargs` and other fields that `starling.train` got. `chat` sends them; give an SDK them as `extra_body`."""
+    """The `chat_template_kwargs` and other fields that `starling.train` got. `chat` and `redirect` send them."""
+    # The name under which a redirected agent calls the episode's model, once it has done so.
+    _alias: dict[str, str] = dataclasses.field(default_factory=dict, repr=False, compare=False)
 
     @property
     def anthropic_base_url(self) -> str:
@@ -228,6 +236,37 @@ class Episode:
         message = Message(choice["message"])
         message.finish_reason = choice.get("finish_reason", "")
         return message
+
+    @contextlib.contextmanager
+    def redirect(self, *, exclude: Collection[str] = ()) -> Iterator[None]:
+        """Within this block, calls of OpenAI's and Anthropic's APIs go to the episode, whichever client and address they have.
+
+        The first model that they name stands for the episode's model. A second name is refused, unless it is one of the job's
+        `roles`, or is in `exclude`, whose calls go to their own provider. So do all calls outside the block, such as a judge's.
+        It covers clients on httpx, in the block's thread, its asyncio tasks and the work that it submits to a `ThreadPoolExecutor`.
+        """
+        if isinstance(exclude, str):
+            raise TypeError(f"exclude: expected a list of model names, got {exclude!r}")
+        with _redirect_lock:
+            _intercept_clients()
+        block = _Redirect(self, frozenset(exclude))
+        _open_redirects.add(block)
+        outer = _current_redirect.set(block)
+        try:
+            yield
+        finally:
+            _current_redirect.reset(outer)
+            _open_redirects.discard(block)
+
+    def messages(self) -> list[dict[str, Any]]:
+        """The conversation of this agent's newest completion, which is its last message, whichever SDK and API requested it.
+
+        The messages have the form of OpenAI's chat completions, with `tool_calls` and the tools' results.
+        """
+        messages = _about(self)["messages"]
+        if messages is None:
+            raise ValueError("expected a conversation of at most 16 MiB as the episode's newest prompt, got plain text or a longer one")
+        return messages
 
     def use_tools(
         self,
@@ -272,9 +311,137 @@ def _with_defaults(episode: Episode, messages: list[dict], fields: dict[str, Any
     return merged
 
 
+def _about(episode: Episode) -> dict[str, Any]:
+    return json.loads(_post(urllib.request.Request(f"{episode.base_url}/episode", headers={"Authorization": f"Bearer {episode.api_key}"})))
+
+
+@dataclasses.dataclass(eq=False)
+class _Redirect:
+    """One `with episode.redirect()`."""
+
+    episode: Episode
+    exclude: frozenset[str]
+
+    def __post_init__(self) -> None:
+        self._known: list[str] = _about(self.episode)["models"]
+
+    def model_for(self, name: str) -> str:
+        if name in self._known:
+            return name
+        first = self.episode._alias.setdefault("name", name)
+        if name != first:
+            raise LookupError(
+                f"this episode's model stands for {first!r}, and the agent also calls {name!r}. Name that one in the job's `roles`, "
+                f"or leave it to its provider with `episode.redirect(exclude=[{name!r}])`"
+            )
+        return self.episode.model
+
+
+# `None` in code that belongs to an episode but is outside a block, and unset in a thread that nobody has assigned.
+_current_redirect: contextvars.ContextVar[_Redirect | None] = contextvars.ContextVar("starling_redirect")
+_open_redirects: set[_Redirect] = set()
+_redirect_lock = threading.Lock()
+
+
+def _redirected(httpx: Any, request: Any) -> Any:
+    """The request that the node gets in place of `request`, or `None` if that goes on as it is. A `LookupError` refuses it."""
+    block = _current_redirect.get(None if threading.current_thread() is threading.main_thread() else ...)
+    route = _MODEL_ROUTE.search(request.url.path)
+    if block is None or (block is ... and not _open_redirects) or not route or request.method != "POST":
+        return None
+    try:
+        body = json.loads(request.content)
+        name = str(body["model"])
+    except (ValueError, LookupError, TypeError, httpx.RequestNotRead):
+        return None
+    key = request.headers.get("x-api-key") or request.headers.get("authorization", "").removeprefix("Bearer ")
+    candidates = list(_open_redirects) if block is ... else [block]
+    if any(name in it.exclude or key.split("/")[0] == it.episode.api_key.split("/")[0] and name in it._known for it in candidates):
+        return None
+    if block is ... or block not in _open_redirects:
+        raise LookupError(
+            f"this call of {name!r} belongs to no open `episode.redirect()`. Start its thread with "
+            "`threading.Thread(target=contextvars.copy_context().run, args=(function,))`, and share no worker among episodes"
+        )
+    episode = block.episode
+    body = {**_with_defaults(episode, body.get("messages") or [], body), "model": block.model_for(name)}
+    headers = {header: request.headers[header] for header in _REDIRECTED_HEADERS if header in request.headers}
+    # It has no timeout, since an answer may wait for a server.
+    return httpx.Request("POST", episode.base_url + route[0], json=body, headers={**headers, "authorization": f"Bearer {episode.api_key}"})
+
+
+def _intercept(httpx: Any) -> None:
+    def refusal(request: Any, error: LookupError) -> Any:
+        # SDKs would retry an exception, and report it as a failed connection.
+        return httpx.Response(400, json={"error": {"type": "invalid_request_error", "message": f"starling: {error}"}}, request=request)
+
+    def intercepted(client: Any, request: Any, **options: Any) -> Any:
+        try:
+            own = _redirected(httpx, request)
+        except LookupError as error:
+            return refusal(request, error)
+        return send(client, request, **options) if own is None else send(httpx.Client(**settings), own, stream=options.get("stream", False))
+
+    async def intercepted_async(client: Any, request: Any, **options: Any) -> Any:
+        try:
+            own = _redirected(httpx, request)
+        except LookupError as error:
+            return refusal(request, error)
+        if own is None:
+            return await send_async(client, request, **options)
+        return await send_async(httpx.AsyncClient(**settings), own, stream=options.get("stream", False))
+
+    # The agent's client may have a proxy, its own authentication or another event loop, so each call gets a client of its own.
+    limits = httpx.Limits(max_keepalive_connections=0)
+    settings = {"trust_env": False, "timeout": None, "verify": httpx.create_ssl_context(), "limits": limits}
+    send, send_async = httpx.Client.send, httpx.AsyncClient.send
+    httpx.Client.send, httpx.AsyncClient.send = intercepted, intercepted_async
+
+
+@functools.cache
+def _intercept_clients() -> None:
+    from concurrent.futures import ThreadPoolExecutor
+
+    def submit_assigned(executor: Any, function: Callable[..., Any], /, *arguments: Any, **keywords: Any) -> Any:
+        def assigned() -> Any:
+            outer = _current_redirect.set(block)
+            try:
+                return function(*arguments, **keywords)
+            finally:
+                _current_redirect.reset(outer)
+
+        if _current_redirect.get(...) is ... and threading.current_thread() is not threading.main_thread():
+            return submit(executor, function, *arguments, **keywords)
+        block = _current_redirect.get(None)
+        return submit(executor, assigned)
+
+    libraries = {importlib.import_module(name) for name in ("httpx", "httpx2") if importlib.util.find_spec(name)}
+    if not libraries:
+        raise ImportError("`episode.redirect()` needs an agent whose client uses httpx, as OpenAI's and Anthropic's SDKs do")
+    for httpx in libraries:
+        _intercept(httpx)
+    submit = ThreadPoolExecutor.submit
+    ThreadPoolExecutor.submit = submit_assigned  # type: ignore[method-assign,assignment]
+
+
+def _is_gem(environment: object) -> bool:
+    return any(kind.__module__ == "gem.core" for kind in type(environment).__mro__)
+
+
+# GEM's environments seed and use the global random numbers, also when they are made. The lock keeps a group's levels equal.
+_gem_lock = threading.Lock()
+
+
+def _reset(environment: Environment, episode: Episode) -> Any:
+    names = inspect.signature(environment.reset).parameters
+    takes_all = any(it.kind is it.VAR_KEYWORD for it in names.values()) and not _is_gem(environment)
+    arguments: dict[str, Any] = {"seed": episode.environment_seed, "options": episode.task}
+    with _gem_lock if _is_gem(environment) else contextlib.nullcontext():
+        return environment.reset(**{name: value for name, value in arguments.items() if takes_all or name in names})
+
+
 def _play(episode: Episode, environment: Environment) -> Result:
-    start = environment.reset(seed=episode.environment_seed, options=episode.task)
-    observation, _ = _checked_tuple("reset", start, ["observation", "info"])
+    observation, info = _checked_tuple("reset", _reset(environment, episode), ["observation", "info"])
     system_prompt = getattr(environment, "system_prompt", None)
     messages = [{"role": "system", "content": system_prompt}] if system_prompt else []
     key = getattr(environment, "action_key", "action")
@@ -283,6 +450,8 @@ def _play(episode: Episode, environment: Environment) -> Result:
     while True:
         if not isinstance(observation, (str, list)):
             raise TypeError(f"observation: expected a text or a list of content parts, got {observation!r:.80}")
+        if _is_gem(environment) and info.get("suffix"):
+            observation = f"{observation}\n{info['suffix']}"
         messages.append({"role": "user", "content": observation})
         actions = getattr(environment, "actions", None)
         fields = {} if actions is None else {"response_format": _action_format(key, actions)}
@@ -329,7 +498,14 @@ def _action_format(key: str, actions: Any) -> dict:
 def _environment_agent(environment: Callable[[], Environment]) -> Callable[[Episode], Result]:
     if not callable(environment):
         raise TypeError(f"environment: expected a class or a function that makes one for each episode, got {environment!r:.80}")
-    return lambda episode: episode.play(environment())
+    may_be_gem = "gem" in sys.modules
+
+    def play(episode: Episode) -> Result:
+        with _gem_lock if may_be_gem else contextlib.nullcontext():
+            made = environment()
+        return episode.play(made)
+
+    return play
 
 
 _JSON_TYPES = {
@@ -625,7 +801,9 @@ def _result(solve: Callable[[Episode], Any], episode: Episode) -> dict:
     try:
         # Results alone go to standard output; what the agent and its libraries print goes beside.
         with contextlib.redirect_stdout(sys.stderr):
-            fields = _result_fields(solve(episode))
+            _current_redirect.set(None)
+            returned = solve(episode)
+            fields = _result_fields(_in_event_loop(returned).result() if inspect.isawaitable(returned) else returned)
         # NumPy's numbers are none for JSON.
         return json.loads(json.dumps(fields, default=float))
     except Exception as error:  # it costs this episode; a worker goes on
@@ -662,7 +840,7 @@ def run(
     job: str | None = None,
     data: str | os.PathLike[str] | None = None,
 ) -> None:
-    """Runs the episodes that the node sends, with `solve` or each in a new `environment()`, and returns after the last one.
+    """Runs the episodes that the node sends, with `solve`, which may be `async`, or each in a new `environment()`.
 
     With `job`, a name or an id, you start the program yourself, and it runs that job's episodes through the node on `data`.
     That needs the whole package.

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 from ._agent import Environment, Episode, Message, ModelError, Result, Tool, ToolRun, Unavailable, run
 
 __all__ = ["Environment", "Episode", "Message", "ModelError", "Result", "Tool", "ToolRun", "Unavailable", "run"]
-__all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet"]
+__all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet", "Verifiers"]
 __all__ += ["attach", "copy_model", "drop_model", "evaluate", "install_engines", "jobs", "preview", "resume", "train", "where"]
 __all__ += ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
 
@@ -34,6 +34,7 @@ if TYPE_CHECKING:
         resume,
         train,
     )
+    from ._verifiers import Verifiers
 else:
     # An agent may start once for each episode, and should not pay for importing asyncio and the rest.
     def __getattr__(name):
@@ -41,6 +42,8 @@ else:
             return importlib.import_module(".settings", __name__)
         if name == "where":
             return importlib.import_module("._traced", __name__).where
+        if name == "Verifiers":
+            return importlib.import_module("._verifiers", __name__).Verifiers
         if name in __all__:
             training = importlib.import_module("._training", __name__)
             return getattr(training if name in training.__all__ else importlib.import_module("._study", __name__), name)

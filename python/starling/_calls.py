@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import CancelledError, Future, wait
 from typing import Any, TypeVar
 
-from ._agent import _in_event_loop
+from ._agent import _current_redirect, _in_event_loop
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -98,6 +98,7 @@ class Calls:
         """
 
         def run(item: Item, future: Future[Result]) -> None:
+            _current_redirect.set(None)
             if future.set_running_or_notify_cancel():
                 try:
                     with self._counting(1):

@@ -8,6 +8,7 @@ from typing import Any
 
 from . import _images
 from ._agent import Episode, Message, ToolRun, _with_defaults
+from ._columns import prompt_of
 from ._errors import EpisodeError, Error, Notices
 from ._node import Node, Refused
 
@@ -80,7 +81,7 @@ def complete(node: Node, episode: Episode, notices: Notices) -> Completion:
         # The response's own text is parsed into reasoning and content, and cannot be put together again.
         return _post(node, episode, "/detokenize", tokens=ids, skip_special_tokens=True)["prompt"]
 
-    prompt = episode.task.get("prompt")
+    prompt = prompt_of(episode.task)
     if isinstance(prompt, list):
         conversation = Conversation(node, episode, prompt)
         conversation.chat([])

@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable
 from typing import Any
 
-from ._agent import Episode, ModelError, Unavailable, _result_fields
+from ._agent import Episode, ModelError, Unavailable, _current_redirect, _result_fields
 from ._calls import Caller, Calls
 from ._errors import EpisodeError, Error, Notices, without_numbers
 from ._failures import FailurePolicy
@@ -73,6 +73,7 @@ class Episodes:
         self._node, self._job, self._solver, self._caller, self._policy = node, entry["submissions"][-1], solver, caller, policy
         self._straggler_timeout_s = entry.get("straggler_timeout_s") or math.inf
         self._longest_s = 0.0
+        self._checks_turns = isinstance(solver, AgentSolver)
         self._watched = _Moment.now()
         self._worker = Worker(node)
         self._open: set[_Attempt] = set()
@@ -200,6 +201,7 @@ class Episodes:
 
     def _run(self, attempt: _Attempt) -> None:
         leases, failure = attempt.leases, None
+        _current_redirect.set(None)
         try:
             results = self._solver.solve(self._node, attempt.calls, [_episode(lease) for lease in leases])
             requests = list(zip(leases, map(_end_request, results)))
@@ -207,12 +209,22 @@ class Episodes:
             failure = error
         if not attempt.decided.acquire(blocking=False):
             return
+        if failure is None and self._checks_turns:
+            self._check_turns(leases[0])
         if failure is not None:
             self._fail(attempt, leases, failure)
         elif all(attempt.calls.each(lambda pair: self._end(attempt, *pair), requests)):
             self._policy.note_success()
             self._longest_s = max(self._longest_s, attempt.used_s)
         self._release(attempt)
+
+    def _check_turns(self, lease: Lease) -> None:
+        """An agent whose first episodes reach the model is not asked about again."""
+        turns = self._open_state(lease).get("turns")
+        self._checks_turns &= not turns
+        if turns == 0:
+            remedy = "If the agent has a client of its own, call the agent within `with episode.redirect():`"
+            self._limits.add(f"an episode of {_task([lease])} has not called its model, so nothing in it trains. {remedy}", "no turns")
 
     def _end(self, attempt: _Attempt, lease: Lease, body: Any) -> bool:
         try:

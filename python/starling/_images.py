@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
+from ._columns import name_in
+
 _PNG_MODES = ("1", "L", "LA", "P", "RGB", "RGBA")
 # Pillow calls the JPEG files of many cameras MPO.
 _FORMATS = ("PNG", "JPEG", "MPO", "WEBP")
@@ -115,7 +117,8 @@ def _listed(value: Any) -> list[Any]:
 
 def column_of(task: Mapping[str, Any]) -> str | None:
     """The column that has the task's images."""
-    return next((name for name in ("images", "image") if task.get(name) and _is_image(_listed(task[name])[0])), None)
+    names = (name_in(task, name) for name in ("images", "image"))
+    return next((name for name in names if task.get(name) and _is_image(_listed(task[name])[0])), None)
 
 
 def of_task(task: Mapping[str, Any]) -> list[Any]:

@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any, Literal
 
 from ._calls import Caller
+from ._episode_rows import episode_rows
 from ._episodes import Episodes
 from ._errors import Error, Notices, notify
 from ._exports import export_over
@@ -111,8 +112,11 @@ class Job:
                     solver.state.global_step, solver.state.max_steps = entry["steps"], entry["of"]
                 if episodes is None and solver is not None and entry["end"] is None:
                     episodes = Episodes(self._node, entry, solver, caller, self._policy)
-                if entry["steps"] > self._steps.skipped and entry["version"] != self._steps.version:
-                    for step, _ in self._steps.read(self._records_from):
+                # A step's metrics include its held-out scores, so it waits for them.
+                newest = entry["steps"] - entry["awaits_evaluation"]
+                is_read = newest == self._number if entry["awaits_evaluation"] else entry["version"] == self._steps.version
+                if newest > self._steps.skipped and not is_read:
+                    for step, _ in self._steps.read(self._records_from, newest):
                         self._number = step.number
                         yield step
                 if entry.get("failure"):
@@ -171,6 +175,25 @@ class Job:
         """The best of the evaluations, whose weights are kept."""
         entry = self._entry()
         return next((evaluation for evaluation in reversed(evaluations_of(entry)) if evaluation.step == entry["best_step"]), None)
+
+    def episodes(
+        self,
+        *,
+        step: int | None = None,
+        evaluation: bool | None = None,
+        min_reward: float | None = None,
+        max_reward: float | None = None,
+        end: str | None = None,
+        text: str | None = None,
+    ) -> list[dict[str, Any]]:
+        """Returns a row for each stored episode that meets all given conditions, ready for `pandas.DataFrame`.
+
+        A row has [the columns of an export](../training/reading-episodes.md#export), with `task.NAME` for each column of the task
+        and `metrics.NAME` for each metric. `text` is looked for in the messages and the agent's output, in any letter case.
+        """
+        bounds = {name: None if it is None else float(it) for name, it in {"min_reward": min_reward, "max_reward": max_reward}.items()}
+        conditions = {"step": None if step is None else int(step), "evaluation": evaluation, "end": end, "text": text, **bounds}
+        return episode_rows(self._node, self.id, conditions)
 
     def export(
         self,

@@ -102,7 +102,7 @@ class Loop:
         if not callable(agent):
             raise TypeError(f"agent: expected a function that takes an episode, got {agent!r:.80}")
         if self.agent is not None and (fields.variables or fields.others):
-            notify("`episode.chat` sends the job's request fields; an SDK needs `extra_body=episode.request_fields` in each call")
+            notify("outside `episode.redirect()`, an SDK needs `extra_body=episode.request_fields` in each call")
         return AgentSolver(agent, self.concurrency or CALLS_DEFAULT, fields)
 
     def table(self) -> dict[str, Any]:

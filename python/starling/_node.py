@@ -107,14 +107,22 @@ class Node:
                     raise
             time.sleep(0.5)
 
-    def command(self, *arguments: str, explain: Explain = Failure.as_error, on_check: Callable[[Any], None] | None = None) -> Any:
+    def command(
+        self,
+        *arguments: str,
+        explain: Explain = Failure.as_error,
+        on_check: Callable[[Any], None] | None = None,
+        variables: dict[str, str] | None = None,
+    ) -> Any:
         """Runs a command, passes its progress and warnings on, and returns its result.
 
         `explain` makes the error that it raises, and `on_check` gets what `job submit --show-check` reports.
+        Only this command gets the environment `variables`.
         """
         words = [self._program, "--json-errors", "--data", str(self.data), "--json", *arguments]
         with tempfile.TemporaryFile() as result:
-            with subprocess.Popen(words, stdin=subprocess.DEVNULL, stdout=result, stderr=subprocess.PIPE, encoding="utf-8") as process:
+            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": result, "stderr": subprocess.PIPE}
+            with subprocess.Popen(words, encoding="utf-8", env={**os.environ, **(variables or {})}, **streams) as process:
                 try:
                     # A notebook shows only what is written through `sys.stderr`.
                     for line in process.stderr or ():

@@ -7,19 +7,30 @@ import decimal
 import json
 import math
 import os
+import time
 import uuid
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sized
 from pathlib import Path
 from typing import Any
 
 from . import _images
-from ._errors import Notices
+from ._columns import name_in
+from ._errors import Notices, notify
+
+# The limits of a task set: `protocol/src/task.rs`.
+_ROWS_MAX = 30_000_000
+_LEN_BYTES_MAX = 32 << 30
+_FIRST_REPORT_AFTER_S = 3
+_ENDLESS = "all rows are read before the job begins, so end an endless stream with `.take(n)` or `itertools.islice(rows, n)`"
 
 
 def iterable(rows: Any) -> Iterable[Any]:
     # Iterating over a DataFrame of pandas gives the names of its columns.
     if hasattr(rows, "iloc") and hasattr(rows, "columns") and hasattr(rows, "to_dict"):
         return rows.to_dict("records")
+    # One of polars gives its columns.
+    if hasattr(rows, "iter_rows") and hasattr(rows, "columns"):
+        return rows.iter_rows(named=True)
     return _images.undecoded(rows)
 
 
@@ -33,17 +44,23 @@ def write_rows(rows: Iterable[Any], file: Path, argument: str, needs_prompt: boo
         except TypeError as error:
             raise ValueError(f"{place}: {error}") from None
 
+    begun, report_after_s, len_bytes = time.monotonic(), _FIRST_REPORT_AFTER_S, 0
     with file.open("w", encoding="utf-8") as lines:
         for index, row in enumerate(iterable(rows)):
+            if index == _ROWS_MAX or len_bytes > _LEN_BYTES_MAX:
+                raise ValueError(f"{argument}: expected at most {_ROWS_MAX:,} rows and {_LEN_BYTES_MAX >> 30} GiB, got more; {_ENDLESS}")
+            if time.monotonic() - begun > report_after_s:
+                report_after_s += min(report_after_s, 30)
+                notify(f"{argument}: read {index:,} " + (f"of {len(rows):,} rows" if isinstance(rows, Sized) else f"rows; {_ENDLESS}"))
             if not isinstance(row, Mapping):
                 raise TypeError(f"{argument}, row {index}: expected a dict, got {row!r:.80}")
-            if needs_prompt and "prompt" not in row:
+            if needs_prompt and name_in(row, "prompt") not in row:
                 raise ValueError(f"{argument}, row {index}: expected a column `prompt`, got the columns {list(row)}")
             try:
                 line = json.dumps(dict(row), allow_nan=False)
             except (TypeError, ValueError):
                 line = json.dumps({str(name): column(index, name, value) for name, value in row.items()})
-            print(line, file=lines)
+            len_bytes += lines.write(line + "\n")
 
 
 def _plain(value: Any, tell: Callable[[str], None]) -> Any:

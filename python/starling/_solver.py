@@ -11,6 +11,7 @@ from typing import Any, Protocol
 
 from ._agent import Episode, Message, Result
 from ._calls import Calls
+from ._columns import name_in
 from ._errors import EpisodeError
 from ._node import Node
 
@@ -40,7 +41,7 @@ class RequestFields:
     reads_column: bool
 
     def given_to(self, episode: Episode) -> Episode:
-        own = episode.task.get("chat_template_kwargs") if self.reads_column else None
+        own = episode.task.get(name_in(episode.task, "chat_template_kwargs")) if self.reads_column else None
         if isinstance(own, str):
             with contextlib.suppress(ValueError):
                 own = json.loads(own or "null")

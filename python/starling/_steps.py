@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
+import math
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -38,9 +39,11 @@ class StepReader:
     """Steps up to this number are not given."""
     _versions: set[int] = dataclasses.field(default_factory=set)
 
-    def read(self, fetch: Callable[[int], list[StepRecord]]) -> Iterator[tuple[Step, StepRecord]]:
-        """`fetch` returns the records of `steps_route` for a version."""
+    def read(self, fetch: Callable[[int], list[StepRecord]], newest: float = math.inf) -> Iterator[tuple[Step, StepRecord]]:
+        """`fetch` returns the records of `steps_route` for a version. Steps after `newest` are left for a later call."""
         for record in fetch(self.version):
+            if record.summary["step"] > newest:
+                return
             self.version = record.summary["version"]
             if self.version not in self._versions and record.summary["step"] > self.skipped:
                 self._versions.add(self.version)

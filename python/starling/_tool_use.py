@@ -15,6 +15,7 @@ from typing import Any, Union
 from . import _images
 from ._agent import _TOOLS_WITH_METRICS_MAX, Episode, Message, Tool, Unavailable, _call_arguments, _in_event_loop, _ToolLoop, _tools_by_name
 from ._calls import Calls
+from ._columns import name_in, prompt_of
 from ._completions import BadPrompt, Completion, Conversation
 from ._errors import EpisodeError, Notices, notify
 from ._node import Node, Refused
@@ -110,7 +111,7 @@ class ToolUse:
         return _with_observation(prompt, observation)
 
     def _prompt(self, task: dict[str, Any]) -> list[Any]:
-        prompt = task.get("prompt", EMPTY_PROMPT if self._pools else None)
+        prompt = prompt_of(task, EMPTY_PROMPT if self._pools else None)
         if not isinstance(prompt, list) or not prompt:
             raise EpisodeError(f"with tools, expected a column `prompt` with a list of messages, got {prompt!r:.80}")
         return prompt
@@ -118,7 +119,7 @@ class ToolUse:
     def _pool_and_row(self, task: dict[str, Any]) -> tuple[_Pool, dict[str, Any]]:
         """The pool of the task's environment, and the arguments of its `reset`."""
         row = _images.decoded(copy.deepcopy(task))
-        name = row.pop("environment", None) if self._has_named_pools else ""
+        name = row.pop(name_in(row, "environment"), None) if self._has_named_pools else ""
         if name not in self._pools:
             raise EpisodeError(f"expected a column `environment` with one of {list(self._pools)}, got {name!r:.80}")
         return self._pools[name], row

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import dataclasses
+import importlib.util
 import json
 import os
 import tempfile
@@ -89,7 +90,7 @@ def train(
         reward: One or several reward functions as TRL calls them, for tasks with a column `prompt`.
         reward_weights: The weight of each reward function.
         agent: In place of `reward`, a function or coroutine function that takes an `Episode` and returns its reward.
-        environment: In place of `agent`, a class or function that makes an `Environment` for each episode.
+        environment: In place of `agent`, a class or function that makes an `Environment` for each episode. It needs no `tasks`.
         tools: Functions that the model may call before `reward` scores the conversation, as in TRL.
         environment_factory: A class whose public methods are tools, or a dict of such classes, as in TRL. Its `reset` may
             give the prompt in place of `tasks`, and its `get_reward` may take the place of `reward`.
@@ -130,6 +131,9 @@ def submit(arguments: Mapping[str, Any], *options: str) -> Job:
         tasks, heldout = heldout, None
     elif tasks is None and callable(loop.environment_factory) and not inherits:
         tasks = [{"prompt": EMPTY_PROMPT}]
+    elif tasks is None and transcripts is None and loop.environment is not None and not inherits:
+        # Each group has its own seed, from which the environment makes its level.
+        tasks = [{"id": "level"}]
     tool_use = loop.tool_use()
     has_reward = loop.has_agent or loop.reward not in (None, [], ()) or bool(tool_use and tool_use.rewarding_classes())
     if tasks is None and transcripts is None and heldout is not None:
@@ -442,4 +446,12 @@ def _run_on_job(
     node: Node, subcommand: list[str], files: JobFiles, needs_prompt: bool, on_check: Callable[[Any], None] | None = None
 ) -> Any:
     checks = ["--check-prompts"] if needs_prompt else []
-    return node.command("job", *subcommand, str(files.job), *checks, explain=files.explain, on_check=on_check)
+    return node.command("job", *subcommand, str(files.job), *checks, explain=files.explain, on_check=on_check, variables=_hub_token(files))
+
+
+def _hub_token(files: JobFiles) -> dict[str, str]:
+    """The Hub's own library also knows Colab's secrets, profiles and logins that it must refresh."""
+    if "hf://" not in files.job.read_text(encoding="utf-8") or not importlib.util.find_spec("huggingface_hub"):
+        return {}
+    token = importlib.import_module("huggingface_hub").get_token()
+    return {"HF_TOKEN": token} if token else {}

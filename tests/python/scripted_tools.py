@@ -121,6 +121,29 @@ def write_model(directory, completions, template=TEMPLATE):
     return directory
 
 
+def write_tool_caller(directory, calls):
+    """A model that makes the `calls` at once and answers "Done." to their results, without any field in the requests."""
+    mark = "{% if before == 'tool' %}<|late|>{% else %}<|early|>{% endif %}"
+    template = TEMPLATE.replace("{{ m.role }}\n", "{{ m.role }}\n{% if m.role == 'assistant' %}" + mark + "{% endif %}")
+    template = template.replace("{% for m in messages %}", "{% for m in messages %}{% set before = (loop.previtem or m).role %}")
+    template = template.replace("assistant\n{% endif %}", "assistant\n{% set before = messages[-1].role %}" + mark + "{% endif %}")
+    write_model(directory, ["<|early|>", "<|late|>", "\n".join(calls), "Done."], template)
+    config = {**json.loads((directory / "config.json").read_text()), "tie_word_embeddings": False}
+    (directory / "config.json").write_text(json.dumps(config))
+    content = (directory / "model.safetensors").read_bytes()
+    tensors, weights = json.loads(content[8:4104]), bytearray(content[4104:])
+    embedding = tensors["model.embed_tokens.weight"]
+    tensors["lm_head.weight"] = {**embedding, "data_offsets": [len(weights), len(weights) + 4 * math.prod(embedding["shape"])]}
+    weights += bytes(4 * math.prod(embedding["shape"]))
+    # The layer adds nothing, so each token decides the next one through a dimension of its own.
+    for dimension, (token, following) in enumerate({258: 260, 259: 261, 260: END, 261: END}.items()):
+        for name, row, value in [("model.embed_tokens", token, 1), ("model.norm", 0, 1), ("lm_head", following, 4)]:
+            start = tensors[f"{name}.weight"]["data_offsets"][0]
+            struct.pack_into("<f", weights, start + 4 * (row * config["hidden_size"] + dimension), value)
+    (directory / "model.safetensors").write_bytes(content[:8] + json.dumps(tensors).encode().ljust(4096) + weights)
+    return directory
+
+
 def steering(messages):
     """The request fields with which that model says the next completion. The penalty then makes the end the likeliest token."""
     turn = sum(message["role"] == "assistant" for message in messages)

@@ -130,13 +130,15 @@ class Tutorials(unittest.TestCase):
         self.assert_learned(self.shell(*blocks("first-job"), "kill %1; wait\n"))
         self.assertTrue((self.clone / "first-job/trained/model.safetensors").is_file())
 
-    def test_a_tool_calling_agent(self):
-        out = self.shell(*blocks("tool-calling"))
-        self.assert_learned(out)
-        self.assertRegex(out, r"(?m)^reward 1\n(  .*\n)*  tool: (\d+)\n  assistant: \2$")
-        steps = re.findall(r"reward ([\d.]+) with ([\d.]+) tool calls", out)
-        self.assertEqual([(float(reward) > 0.5, round(float(calls))) for reward, calls in steps], [(True, 2)] * 2)
-        self.assertTrue((self.clone / "tool-calling/trained/model.safetensors").is_file())
+    def test_an_existing_agent(self, seed=1):
+        out = self.shell(*(block.replace("seed=1", f"seed={seed}") for block in blocks("existing-agent")))
+        (before, _), (after, interval) = (map(float, it) for it in re.findall(r"(?m)^after step \d+: ([\d.]+) ± ([\d.]+)", out))
+        self.assertGreater(after - before, interval)
+        self.assertIn("finished: 14 of 14 steps", out)
+        self.assertTrue((self.clone / "shop/trained/model.safetensors").is_file())
+
+    def test_an_existing_agent_on_a_second_seed(self):
+        self.test_an_existing_agent(seed=2)
 
     def test_two_machines(self):
         out = self.shell(*on_two_machines(blocks("two-machines")), own_network=True)

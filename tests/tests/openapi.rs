@@ -97,6 +97,7 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         ensure!(status == StatusCode::BAD_REQUEST, "{path}: {status}");
     }
     doc.call(node, get.clone(), "/v1/episodes", &[], Some(&key), &nothing).await?;
+    doc.call(node, get.clone(), "/v1/episode", &[], Some(&key), &nothing).await?;
     let id = [("id", episode.as_str())];
     let end = json!({ "reward": 0.5, "metrics": { "m": 1 } });
     let (status, ended) = doc.call(node, post.clone(), "/v1/episodes/{id}/end", &id, Some(&key), &end).await?;

@@ -167,7 +167,7 @@ impl MessageLog {
 
     /// The context of a turn, and its messages with the answer as the last; `None` if its prompt was no conversation.
     pub(crate) fn conversation(&self, turn: usize) -> Option<(&Context, Vec<&LoggedMessage>)> {
-        let LogPosition { context, last_message } = self.turns[turn]?;
+        let LogPosition { context, last_message } = (*self.turns.get(turn)?)?;
         let backwards = std::iter::successors(Some(last_message), |at| self.messages[*at].0);
         let mut messages: Vec<_> = backwards.map(|at| &self.messages[at].1).collect();
         messages.reverse();

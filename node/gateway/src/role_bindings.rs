@@ -44,6 +44,10 @@ impl RoleBindings {
         self.0.get(name).or_else(of_model)
     }
 
+    pub(crate) fn models(&self) -> impl Iterator<Item = &str> {
+        self.0.values().map(RoleTarget::model)
+    }
+
     pub(crate) fn has_services(&self) -> bool {
         self.0.values().any(|target| matches!(target, RoleTarget::Service { .. }))
     }

@@ -90,7 +90,9 @@ impl Target {
                 None if e.is_own(name) || e.options.any_model => e,
                 None => {
                     let models = e.models().join(", ");
-                    let message = format!("`model`: this episode has {models}, got {name:?}");
+                    let message = format!(
+                        "`model`: this episode has {models}, got {name:?}; name it in the job's `roles`, or in Python call the agent within `episode.redirect()`"
+                    );
                     let error = ApiError::field("model_not_found", "model", message);
                     return Err(ApiError { status: StatusCode::NOT_FOUND, ..error });
                 }

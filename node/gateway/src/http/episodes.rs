@@ -4,6 +4,7 @@ use super::{bearer, hash, unauthorized};
 use crate::api::ApiError;
 use crate::api::fields::parse;
 use crate::backend::ClaimRequest;
+use crate::call::Caller;
 use crate::episode::{Episode, EpisodeOptions, KEY_PREFIX, Stage};
 use crate::gateway::{EpisodeHandle, EpisodeInfo, Gateway, info};
 use axum::Json;
@@ -289,6 +290,21 @@ pub(super) async fn list(
         },
     };
     Ok(Json(json!({ "object": "list", "data": list })))
+}
+
+/// What an agent may know of its episode: the names of its models, and the conversation of its newest completion.
+pub(super) async fn show(State(gateway): State<Gateway>, headers: HeaderMap) -> Result<Json<Value>, ApiError> {
+    let Caller::Episode(episode, agent) = gateway.caller(&headers)? else {
+        return Err(unauthorized("invalid_api_key", "this is not the key of an episode"));
+    };
+    let roles = episode.assignment.roles.keys().map(String::as_str);
+    let models: Vec<&str> = roles.chain([episode.assignment.model.as_str()]).chain(episode.roles.models()).collect();
+    let state = episode.state();
+    let messages = match state.tree.agents().iter().rposition(|caller| *caller == agent) {
+        Some(turn) => state.log.conversation(turn).map(|(_, messages)| messages),
+        None => Some(Vec::new()),
+    };
+    Ok(Json(json!({ "models": models, "messages": messages })))
 }
 
 #[cfg(test)]

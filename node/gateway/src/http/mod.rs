@@ -53,6 +53,7 @@ pub(crate) fn model_router(gateway: Gateway) -> Router {
 fn finished(routes: Router<Gateway>, gateway: Gateway) -> Router {
     let routes = routes
         .route("/v1/messages/count_tokens", post(anthropic::count_tokens))
+        .route("/v1/episode", get(episodes::show))
         .route("/tokenizer_info", get(tokenizer::info))
         .route("/tokenize", post(tokenizer::tokenize))
         .route("/detokenize", post(tokenizer::detokenize))

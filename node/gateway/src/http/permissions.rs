@@ -69,6 +69,7 @@ pub const RULES: &[Rule] = &[
             "POST /v1/responses",
             "POST /v1/messages",
             "POST /v1/messages/count_tokens",
+            "GET /v1/episode",
             "GET /tokenizer_info",
             "POST /tokenize",
             "POST /detokenize",
