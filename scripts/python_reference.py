@@ -76,7 +76,7 @@ def attributes(definition: ast.ClassDef, definitions: dict[str, ast.ClassDef | a
     bases = [definitions.get(code(base)) for base in definition.bases if code(base).startswith("_")]
     rows = [row for base in bases if isinstance(base, ast.ClassDef) for row in attributes(base, definitions)]
     for statement, following in zip(definition.body, [*definition.body[1:], None]):
-        if isinstance(statement, ast.AnnAssign):
+        if isinstance(statement, ast.AnnAssign) and not code(statement.target).startswith("_"):
             below = following.value if isinstance(following, ast.Expr) else None
             meaning = " ".join(str(below.value).split()) if isinstance(below, ast.Constant) else ""
             rows.append([f"`{code(statement.target)}`", f"`{code(statement.annotation)}`", meaning])

@@ -375,12 +375,19 @@ def _intercept(httpx: Any) -> None:
         # SDKs would retry an exception, and report it as a failed connection.
         return httpx.Response(400, json={"error": {"type": "invalid_request_error", "message": f"starling: {error}"}}, request=request)
 
+    def as_response_to(request: Any, response: Any) -> Any:
+        # OpenAI's SDK reads in its own request's headers what it is to return.
+        response.request = request
+        return response
+
     def intercepted(client: Any, request: Any, **options: Any) -> Any:
         try:
             own = _redirected(httpx, request)
         except LookupError as error:
             return refusal(request, error)
-        return send(client, request, **options) if own is None else send(httpx.Client(**settings), own, stream=options.get("stream", False))
+        if own is None:
+            return send(client, request, **options)
+        return as_response_to(request, send(httpx.Client(**settings), own, stream=options.get("stream", False)))
 
     async def intercepted_async(client: Any, request: Any, **options: Any) -> Any:
         try:
@@ -389,7 +396,7 @@ def _intercept(httpx: Any) -> None:
             return refusal(request, error)
         if own is None:
             return await send_async(client, request, **options)
-        return await send_async(httpx.AsyncClient(**settings), own, stream=options.get("stream", False))
+        return as_response_to(request, await send_async(httpx.AsyncClient(**settings), own, stream=options.get("stream", False)))
 
     # The agent's client may have a proxy, its own authentication or another event loop, so each call gets a client of its own.
     limits = httpx.Limits(max_keepalive_connections=0)

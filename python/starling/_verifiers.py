@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import importlib
 import importlib.metadata
+import os
 import statistics
+import uuid
 from typing import Any
 
 from ._agent import Episode, Result
@@ -42,11 +44,15 @@ class Verifiers:
         environment = self._loaders.load_environment(self._config)
         kind = environment.taskset.task_type()
         task = kind(kind.data_type().model_validate(episode.task["data"]), environment.taskset.config.task)
-        # A key in a variable would reach the processes of other episodes.
-        headers = {"Authorization": f"Bearer {episode.api_key}"}
-        client = self._library.EvalClientConfig(base_url=episode.base_url, api_key_var="STARLING_UNUSED_KEY", headers=headers)
-        async with environment.serving():
-            played = await environment.run_episode(task, self._library.ModelContext(model=episode.model, client=client))
+        # verifiers takes keys only from variables, and keeps those with `API_KEY` in their names from its programs.
+        variable = f"STARLING_API_KEY_{uuid.uuid4().hex}"
+        os.environ[variable] = episode.api_key
+        try:
+            client = self._library.EvalClientConfig(base_url=episode.base_url, api_key_var=variable)
+            async with environment.serving():
+                played = await environment.run_episode(task, self._library.ModelContext(model=episode.model, client=client))
+        finally:
+            del os.environ[variable]
         if not played.ok:
             errors = [*played.errors, *(error for trace in played.traces for error in trace.errors)]
             raise RuntimeError("; ".join(error.message for error in errors))

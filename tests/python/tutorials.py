@@ -84,7 +84,8 @@ class Tutorials(unittest.TestCase):
         sandbox = ["bwrap", "--dev-bind", "/", "/", "--bind", self.tmp, "/tmp", "--unshare-pid", "--proc", "/proc", "--die-with-parent"]
         for folder in ("examples", "tasks"):
             sandbox += ["--ro-bind", REPOSITORY / folder, f"/tmp/clone/{folder}"]
-        sandbox += ["--chdir", "/tmp/clone"]
+        # An agent's sandbox may mount its own /proc only where one is visible without covered parts.
+        sandbox += ["--bind", "/proc", "/tmp/.proc", "--chdir", "/tmp/clone"]
         if own_network:
             sandbox += ["--unshare-user", "--uid", "0", "--unshare-net", "--cap-add", "ALL"]
         downloads = {name: value for name, value in os.environ.items() if re.match(r"PIP_|HF_HUB_|SSL_|\w+_proxy", name, re.IGNORECASE)}

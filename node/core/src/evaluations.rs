@@ -28,12 +28,22 @@ impl NodeCore {
     /// # Errors
     /// When no member that responds has them all.
     pub async fn add_evaluations(&self, model: &ModelName, job: &mut JobStatus) -> Result<(), QuestionError> {
+        self.add_newest_evaluations(model, job, usize::MAX).await
+    }
+
+    /// As [`Self::add_evaluations`], but only the newest `count`, for a `job` that has none yet.
+    ///
+    /// # Errors
+    /// When no member that responds has them all.
+    pub async fn add_newest_evaluations(&self, model: &ModelName, job: &mut JobStatus, count: usize) -> Result<(), QuestionError> {
+        let wanted = job.evaluation_count.min(count);
+        let skipped = job.evaluation_count - wanted;
         let mut members = self.models().group_of(model);
         members.retain(|member| *member != self.node());
         let mut failed = Vec::new();
         for member in std::iter::once(self.node()).chain(members) {
-            while job.evaluations.len() < job.evaluation_count {
-                match self.evaluations_at(member, model, job.job, job.evaluations.len()).await {
+            while job.evaluations.len() < wanted {
+                match self.evaluations_at(member, model, job.job, skipped + job.evaluations.len()).await {
                     Ok(page) if !page.is_empty() => job.evaluations.extend(page),
                     other => {
                         failed.push(other.err().unwrap_or(QuestionError::NoReplica { member }));
@@ -42,8 +52,8 @@ impl NodeCore {
                 }
             }
         }
-        job.evaluations.truncate(job.evaluation_count);
-        if job.evaluations.len() < job.evaluation_count {
+        job.evaluations.truncate(wanted);
+        if job.evaluations.len() < wanted {
             return Err(QuestionError::HistoryUnknown { model: model.clone(), failed });
         }
         Ok(())

@@ -261,8 +261,15 @@ pub(super) async fn steps(node: Node, model: ModelName, query: StepsQuery) -> Re
     let (steps, jobs) = match query.job {
         Some(job) => {
             let run = core.run(&model, job, Recency::Any).await.map_err(AdminError::failed)?;
-            let run = run.ok_or_else(|| AdminError::missing(format!("job {job} is not known to {model}")))?;
-            (core.steps_of(&run, from).await.map_err(AdminError::failed)?, vec![run.status])
+            let mut run = run.ok_or_else(|| AdminError::missing(format!("job {job} is not known to {model}")))?;
+            let steps = core.steps_of(&run, from).await.map_err(AdminError::failed)?;
+            if let Some(first) = steps.first().filter(|_| query.flat) {
+                // Each step has at most one evaluation, and each resume one more.
+                let later = usize::try_from(run.status.steps.saturating_sub(first.step)).unwrap_or(usize::MAX);
+                let count = later.saturating_add(run.status.jobs.len());
+                core.add_newest_evaluations(&model, &mut run.status, count).await.map_err(AdminError::failed)?;
+            }
+            (steps, vec![run.status])
         }
         None => {
             let steps = core.steps(&model, from).await.map_err(AdminError::failed)?;
