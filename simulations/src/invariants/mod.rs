@@ -99,7 +99,8 @@ pub fn all(scenario: &Scenario, seed: u64) -> Vec<Box<dyn Invariant>> {
     let staleness_max = u64::from(job.staleness_max);
     let (group_size, groups_per_step) = (job.group_size as usize, job.groups_per_step as usize);
     let only = crate::sim::model_names(job).into_iter().next().filter(|_| job.together);
-    let (strangers, models) = (scenario.strangers(), crate::sim::model_names(job));
+    let (strangers, mut models) = (scenario.strangers(), crate::sim::model_names(job));
+    models.extend(models.first().filter(|_| scenario.nodes.iter().any(|group| group.twin)).map(crate::sim::twin_name));
     let kept_out = if job.strangers == StrangersWork::Trusted { BTreeSet::new() } else { strangers.clone() };
     let steps = crate::sim::model_names(job).into_iter().enumerate().map(|(nth, model)| (model, job.steps_of(nth)));
     // The groups within the staleness bound, and as many that a change of leader left open.

@@ -28,6 +28,6 @@ mod world;
 pub use kept::LeftOut;
 pub(crate) use recorder::Recorded;
 pub use recorder::Violation;
-pub(crate) use setup::{TASKS, model_names};
+pub(crate) use setup::{TASKS, model_names, twin_name};
 pub use world::Load;
 pub(crate) use world::{Ended, World};
