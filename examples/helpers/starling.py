@@ -331,8 +331,8 @@ class _Redirect:
         first = self.episode._alias.setdefault("name", name)
         if name != first:
             raise LookupError(
-                f"this episode's model stands for {first!r}, and the agent also calls {name!r}. Name that one in the job's `roles`, "
-                f"or leave it to its provider with `episode.redirect(exclude=[{name!r}])`"
+                f"this episode's calls of {first!r} go to the model in training, and the agent also calls {name!r}. Leave that one to "
+                f"its provider with `episode.redirect(exclude=[{name!r}])`, or let the job's `roles` say which model answers it"
             )
         return self.episode.model
 
@@ -360,8 +360,8 @@ def _redirected(httpx: Any, request: Any) -> Any:
         return None
     if block is ... or block not in _open_redirects:
         raise LookupError(
-            f"this call of {name!r} belongs to no open `episode.redirect()`. Start its thread with "
-            "`threading.Thread(target=contextvars.copy_context().run, args=(function,))`, and share no worker among episodes"
+            f"this call of {name!r} belongs to no open `episode.redirect()`. Make it from a `ThreadPoolExecutor` or from "
+            "`threading.Thread(target=contextvars.copy_context().run, args=(function,))`, and let it end before the block does"
         )
     episode = block.episode
     body = {**_with_defaults(episode, body.get("messages") or [], body), "model": block.model_for(name)}

@@ -13,7 +13,7 @@ class Step:
     """A committed step. `reward` is the mean over its scored episodes, or NaN.
 
     `number` counts from 1 and goes on across a resume. `version` is the same number, by which `Job.export` takes the step's weights.
-    If the step is evaluated, it comes after its evaluation, and `metrics` has the held-out scores too.
+    If the step is evaluated, it is yielded once that is complete, and `metrics` has the held-out scores too.
     """
 
     number: int

@@ -77,7 +77,7 @@ class BundledPackages(unittest.TestCase):
                 deploy("-e .")
             deploy("scoring==2")
             unasked = pool.add("--role", "client", "--agent", "deployed", "--slots", "1")
-            fails_with("lacks --agent-install")
+            fails_with("without --agent-install")
             self.assertEqual(index.requests, [])
             unasked.stop()
 

@@ -86,6 +86,17 @@ class Redirect(Case):
 
         self.assert_apart(solve)
 
+    def test_a_call_with_a_schema_and_a_providers_short_timeout_is_recorded(self):
+        def solve(episode):
+            schema = {"type": "object", "properties": {"a": {"const": 1}}, "required": ["a"], "additionalProperties": False}
+            fields = {"response_format": {"type": "json_schema", "json_schema": {"name": "a", "strict": True, "schema": schema}}}
+            with episode.redirect():
+                hasty = CLIENT.with_options(timeout=1e-6, max_retries=0)
+                answer = hasty.chat.completions.create(model="gpt", messages=[{"role": "user", "content": "1+1"}], **fields)
+            return float(json.loads(answer.choices[0].message.content)["a"])
+
+        self.assertEqual({(row["turns"], row["reward"]) for row in self.rows(solve, sampling={"max_tokens": 64})}, {(1, 1)})
+
     def test_a_second_model_needs_a_role_or_an_exclusion(self):
         def solve(episode):
             with episode.redirect(exclude=["guard"]):

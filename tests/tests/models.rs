@@ -39,6 +39,15 @@ async fn a_model_is_moved_and_dropped_while_it_trains() -> anyhow::Result<()> {
     let stranger = mesh[3].cli(&["model", "drop", MODEL]).await?;
     ensure!(stranger.stderr.contains("only an owner"), "a client that nobody trusts: {}", stranger.stderr);
     mesh[0].cli_json(&["model", "drop", MODEL]).await?;
+    until("another server's status names it", LIMIT, async || {
+        let status = mesh[1].cli(&["status"]).await.map_err(|e| format!("{e:#}"))?.stdout;
+        if status.contains(&format!("deleted 1 model with all steps and results: {MODEL}")) {
+            Ok(())
+        } else {
+            Err(status)
+        }
+    })
+    .await?;
     until("no node knows the model any more", LIMIT, async || {
         for node in mesh.nodes() {
             let list = node.admin("/models").await.map_err(|e| e.to_string())?;

@@ -233,9 +233,9 @@ async fn the_advice_after_the_loss_of_the_only_server_leads_to_its_witness() -> 
     let witness = mesh.add("witness", Role::Witness).await?;
     let ticket = mesh[witness].admin("/ticket").await?["ticket"].as_str().context("a ticket")?.to_owned();
     mesh.submit(0, &Job::tiny("witnessed", 100_000)).await?;
-    until("the witness has some steps", LIMIT, async || match mesh.version_of(witness).await {
-        Ok(2..) => Ok(()),
-        other => Err(format!("{other:?}")),
+    until("the witness has some steps in its log", LIMIT, async || {
+        let view = mesh[witness].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
+        if view["consumed"].as_u64() > Some(4) { Ok(()) } else { Err(view.to_string()) }
     })
     .await?;
     mesh.kill(0)?;

@@ -223,7 +223,7 @@ mod tests {
             ("command = \"../x\"", "../x is not among the bundle's files"),
             (
                 "comand = \"python3 solve.py\"",
-                "key `comand`: there is no such key; the keys are `command`, `mode` and `name`",
+                "key `comand`: there is no such key; the keys are `command`, `mode`, `name` and `requirements`",
             ),
             (
                 "command = \"python3 solve.py\"\nmode = \"fast\"",

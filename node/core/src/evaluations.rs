@@ -35,7 +35,12 @@ impl NodeCore {
     ///
     /// # Errors
     /// When no member that responds has them all.
-    pub async fn add_newest_evaluations(&self, model: &ModelName, job: &mut JobStatus, count: usize) -> Result<(), QuestionError> {
+    pub async fn add_newest_evaluations(
+        &self,
+        model: &ModelName,
+        job: &mut JobStatus,
+        count: usize,
+    ) -> Result<(), QuestionError> {
         let wanted = job.evaluation_count.min(count);
         let skipped = job.evaluation_count - wanted;
         let mut members = self.models().group_of(model);

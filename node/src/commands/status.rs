@@ -26,6 +26,8 @@ const AGE_SHOWN: Duration = Duration::from_secs(5);
 /// Most refused attempts that the text names.
 const REFUSED_SHOWN: usize = 8;
 
+/// Most dropped models that the text names.
+const DROPPED_SHOWN: usize = 8;
 /// Most volunteers that the text names.
 const VOLUNTEERS_SHOWN: usize = 16;
 
@@ -75,6 +77,14 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
         );
         rows.extend(volunteers(&view.volunteers, status, wall_clock()).into_iter().map(|text| ("volunteer", text)));
         rows.extend(view.excluded_calls.describe().map(|text| ("excluded", text)));
+    }
+    if !status.dropped.is_empty() {
+        let names: Vec<_> = status.dropped.iter().take(DROPPED_SHOWN).map(ToString::to_string).collect();
+        let count = count(status.dropped.len(), "model");
+        rows.push((
+            "dropped",
+            format!("an owner has deleted {count} with all steps and results: {}", names.join(", ")),
+        ));
     }
     if let Some(a) = &status.agents {
         rows.push((

@@ -63,6 +63,9 @@ pub struct Status {
     /// The models whose running job has `strangers = "checked"`.
     #[serde(default)]
     pub open_to_volunteers: Vec<ModelName>,
+    /// The models that an owner has dropped, perhaps on the other side of a partition.
+    #[serde(default)]
+    pub dropped: Vec<ModelName>,
     /// Peers that have delayed this node within the last ten minutes.
     #[serde(default)]
     pub slow_peers: Vec<SlowPeer>,

@@ -99,6 +99,13 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         notification_failures: node.notifier.failures(),
         advice: waits::witness_advice(core).into_iter().collect(),
         slow_peers: [node.backend.client().slow_servers(), core.blobs().slow_peers()].concat(),
+        dropped: core
+            .models()
+            .reported()
+            .into_iter()
+            .filter(|a| a.dropped && !a.model.is_evaluation_copy())
+            .map(|a| a.model)
+            .collect(),
         open_to_volunteers: core.models().list().into_iter().filter(|a| a.checks_strangers).map(|a| a.model).collect(),
     }
 }

@@ -216,7 +216,9 @@ impl Page {
         let core = &self.node.core;
         let jobs = core.status_at_group(model).await.map_err(AdminError::failed)?.jobs;
         let run = jobs.into_iter().find(|run| run.jobs.contains(&job)).ok_or_else(|| unreported(model, job))?;
-        let submissions = self.submissions(model, &run, None).await.unwrap_or_default();
+        // The parts of a resumed job follow from its settings, which this node may not read.
+        let submissions = if run.jobs.len() == 1 { self.submissions(model, &run, None).await } else { None };
+        let submissions = submissions.unwrap_or_default();
         let own = self.own_episodes(run.jobs).await?;
         let ids = own.iter().map(|(_, episode)| episode.id).collect();
         let versions = core.trained(model, ids).await.map_err(AdminError::failed)?;

@@ -60,6 +60,9 @@ impl Page {
 
     /// The last steps of a job's model.
     async fn last_steps(&self, status: &Status, job: &JobEntry) -> Vec<StepSummary> {
+        if !self.node.core.invited().has_for(job.model(), self.node.core.node()) {
+            return Vec::new();
+        }
         let view = status.models.iter().find(|view| view.model == *job.model());
         let newest = view.and_then(|view| view.version).unwrap_or_default();
         let from = PolicyVersion(newest.0.saturating_sub(PACE_STEPS as u64));

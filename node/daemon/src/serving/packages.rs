@@ -52,7 +52,9 @@ impl Packages {
     /// The environment with `requirements` below `parent`. If there is none, its installation begins.
     pub(super) fn environment(&self, requirements: &[String], parent: &Path) -> Result<PathBuf, NotReady> {
         if !self.config.may_install {
-            return Err(NotReady::Failed("it declares Python packages, and this client lacks --agent-install".into()));
+            return Err(NotReady::Failed(
+                "it declares Python packages, and this client was started without --agent-install".into(),
+            ));
         }
         let folder = parent.join(format!("{PREFIX}{}", Hash::of(requirements.join("\n").as_bytes())));
         let mut newest = self.newest.lock();

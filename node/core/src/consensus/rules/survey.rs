@@ -90,7 +90,9 @@ impl Survey {
         if !asked {
             // A majority that has trained on meanwhile needs a generation above this one to take it back in.
             if known.max(self.own.branch.generation) >= u8::MAX - 1 {
-                return wait("the model's last generation is opened only by `starling group reopen`");
+                return wait(
+                    "this model has lost its quorum so often that it can go on without a majority only once more, and so waits for its voters or for `starling group reopen`",
+                );
             }
             // They are not lost, and may be a majority that trains on. One of two branches would be set aside later.
             if !self.of_other_protocol.is_empty() {
