@@ -14,7 +14,7 @@ suites=(simulator mesh engines cuda ecosystem packages)
 parts_of() {
   case "$1" in
     simulator) echo simulation seeds pools planted long_jobs ;;
-    mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs forks guest suspension ;;
+    mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs many_evaluations forks guest suspension ;;
     engines) echo slow engines scaling engine_install pairs int4 images verification volunteers ;;
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments frameworks published notebook comparisons exports ;;
@@ -235,6 +235,7 @@ second_run() {
 previous_release() {
   PATH="$target/release:$PATH" PYTHONPATH="$PWD/python" python3 tests/python/home_machines.py PreviousRelease
 }
+many_evaluations() { (cd tests/python && PATH="$target/release:$PATH" python3 -m unittest many_evaluations); }
 long_jobs() {
   cargo test --release --locked -p starling-core --test integration -- --ignored --nocapture consensus::long_jobs::
 }

@@ -1,0 +1,64 @@
+"""A step's cost after 50 and after 5,000 evaluations on eight task sets. `starling` must be in PATH."""
+
+import pathlib
+import re
+import shlex
+import sys
+import time
+import unittest
+
+from harness import acceptance, until
+from local_pool import MODEL, Pool, model_of
+
+AGENT = """
+import json, sys
+for line in sys.stdin:
+    print(json.dumps({"episode": json.loads(line)["episode"], "reward": 1, "metrics": {f"metric_{n}": n for n in range(16)}}), flush=True)
+"""
+SETS = ", ".join(f'{{ name = "set-{number}", train = "rows.jsonl", heldout = "rows.jsonl" }}' for number in range(8))
+
+
+def run(pool, steps, every):
+    """Runs a job, and returns the server's CPU seconds and written bytes for each of its steps."""
+
+    def used():
+        io = pathlib.Path(f"/proc/{server.process.pid}/io").read_text()
+        return server.cpu_seconds(), int(re.search(r"wchar: (\d+)", io)[1])
+
+    server = pool.nodes[0]
+    before, version = used(), model_of(server).get("version") or 0
+    job = f"""
+        model = {{ name = "{MODEL}", from = "{"mesh" if version else "embedded"}" }}
+        steps = {steps}
+        groups_per_step = 8
+        group_size = 2
+        trainer = {{ lora = {{ rank = 1 }} }}
+        evaluate = {{ every = {every}, samples = 1, at_start = false, at_end = false }}
+        tasks = [{SETS}]
+    """
+    pool.submit(job, [{"id": "a"}])
+    until(lambda: time.sleep(1) or (model_of(server).get("version") or 0) >= version + steps, 1800)
+    return [(after - earlier) / steps for after, earlier in zip(used(), before)]
+
+
+@acceptance
+class ManyEvaluations(unittest.TestCase):
+    def test_a_step_costs_the_same_and_a_new_client_works(self):
+        with Pool() as pool:
+            (pool.root / "agent.py").write_text(AGENT)
+            agent = shlex.join([sys.executable, str(pool.root / "agent.py")])
+            pool.server()
+            first = pool.client(agent, 8)
+            run(pool, 50, every=1)
+            early = run(pool, 300, every=0)
+            for _ in range(5):
+                run(pool, 990, every=1)
+            first.stop()
+            begun, client = time.monotonic(), pool.client(agent, 8)
+            until(lambda: client.request("/v1/completions", {"model": MODEL, "prompt": "1", "max_tokens": 1}))
+            print(f"a new client has its first completion after {time.monotonic() - begun:.1f} s")
+            late = run(pool, 300, every=0)
+            print(f"CPU seconds and bytes of a step: {early} after 50 evaluations, {late} after 5,000")
+            self.assertEqual(sum(len(job["evaluations"]) for job in client.command("job", "list")["jobs"]), 5000)
+            for before, after in zip(early, late):
+                self.assertLess(after, 1.25 * before)
