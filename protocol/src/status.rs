@@ -133,7 +133,8 @@ pub struct JobStatus {
     pub end: Option<JobEnd>,
     /// Finished evaluations.
     pub evaluations: Vec<EvaluationCompleted>,
-    /// Their number. Between nodes, `evaluations` has only the first ones, and the others travel in pages.
+    /// Their number. Between nodes, `evaluations` has only the first ones, and the others travel in pages. A
+    /// model's status has only the newest ones.
     #[serde(default)]
     pub evaluation_count: usize,
     /// Whether the evaluation of its newest step is still to come.

@@ -60,5 +60,6 @@ class ManyEvaluations(unittest.TestCase):
             late = run(pool, 300, every=0)
             print(f"CPU seconds and bytes of a step: {early} after 50 evaluations, {late} after 5,000")
             self.assertEqual(sum(len(job["evaluations"]) for job in client.command("job", "list")["jobs"]), 5000)
+            self.assertLess(len(str(pool.nodes[0].status())), 1 << 20)
             for before, after in zip(early, late):
                 self.assertLess(after, 1.25 * before)

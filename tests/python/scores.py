@@ -18,6 +18,10 @@ def trained(job):
     return [(it["rollout"], it["trained"]["advantages"][0]) for it in shown]
 
 
+def of_training(step):
+    return {tag: value for tag, value in step.metrics.items() if not tag.startswith("heldout")}
+
+
 @quick
 class Groups(Case):
     def test_each_call_gets_one_whole_group_with_several_scripts_and_one_slot(self):
@@ -76,7 +80,7 @@ class Values(Case):
         (step,) = job
         (evaluation,) = job.evaluations
         for name, mean in {"own": 30, "shared": 4, "second": 1}.items():
-            for metrics in (step.metrics, evaluation.metrics):
+            for metrics in (of_training(step), evaluation.metrics):
                 self.assertEqual([value for tag, value in metrics.items() if name in tag.split("/")], [mean], name)
         self.assert_told("the values of `second` are left out")
         self.assert_told("the values of `own` that are not finite")
@@ -89,8 +93,8 @@ class Values(Case):
 
         rows = [{"prompt": "1", "values": values} for values in ([8], [0] * 7)]
         job = self.train(tasks=rows, heldout=rows, reward=reward, evaluate={"at_end": True, "samples": 6}, group_size=3)
-        for record in (*job, *job.evaluations):
-            (mean,) = (value for tag, value in record.metrics.items() if "own" in tag.split("/"))
+        for metrics in (*map(of_training, job), *(evaluation.metrics for evaluation in job.evaluations)):
+            (mean,) = (value for tag, value in metrics.items() if "own" in tag.split("/"))
             self.assertAlmostEqual(mean, 1, places=5)
 
     def test_a_sorted_held_out_set_is_sampled_alike_in_every_evaluation(self):

@@ -10,15 +10,22 @@ use starling_protocol::status::{JobStatus, ModelStatus};
 use starling_protocol::wire::{Ask, CALL_LEN_BYTES_MAX, LeaderCall, LeaderReply, Service};
 use starling_protocol::{JobId, ModelName, NodeId};
 
+/// Scripts and pages read the status every second, so it must not grow with a model's history.
+const STATUS_EVALUATIONS_MAX: usize = 32;
+
 impl NodeCore {
-    /// [`NodeCore::model_status`] with the evaluations of its jobs.
+    /// [`NodeCore::model_status`] with the newest evaluations of its newest jobs.
     #[must_use]
     pub fn model_status_with_evaluations(&self, model: &ModelName) -> ModelStatus {
         let mut status = self.model_status(model);
         let Some(state) = self.groups().state(model).map(|state| state.get()) else { return status };
-        for job in &mut status.jobs {
-            job.evaluations = state.run(job.job).map(|run| run.evaluations(0, usize::MAX)).unwrap_or_default();
-            job.evaluations.truncate(job.evaluation_count);
+        let mut room = STATUS_EVALUATIONS_MAX;
+        for job in status.jobs.iter_mut().rev() {
+            let count = job.evaluation_count.min(room);
+            let skipped = job.evaluation_count - count;
+            job.evaluations = state.run(job.job).map(|run| run.evaluations(skipped, usize::MAX)).unwrap_or_default();
+            job.evaluations.truncate(count);
+            room -= count;
         }
         status
     }
