@@ -60,6 +60,15 @@ impl EpisodeEnd {
         matches!(self, Self::Timeout | Self::Error)
     }
 
+    /// The end with this name.
+    ///
+    /// # Errors
+    /// A message that lists the names.
+    pub fn named(name: &str) -> Result<Self, String> {
+        let end = Self::ALL.into_iter().find(|end| end.name() == name);
+        end.ok_or_else(|| format!("expected one of {}, got {name:?}", Self::ALL.map(Self::name).join(", ")))
+    }
+
     /// The end with this name, if it is one that an agent may report.
     ///
     /// # Errors

@@ -220,6 +220,7 @@ class Ends(Case):
 
         def note(_, lease):
             signs.setdefault(lease["api_key"], threading.Event()).set()
+            return {}
 
         signs = {}
         with mock.patch.object(_episodes, "_KEEP_ALIVE_EVERY_S", 0.05), mock.patch.object(_episodes.Episodes, "_open_state", note):

@@ -36,7 +36,7 @@ pub struct RolloutExportArgs {
     #[arg(long, value_name = "N")]
     step: Option<u64>,
     /// Write only episodes with this end, such as max_tokens.
-    #[arg(long, value_parser = parse_end)]
+    #[arg(long, value_parser = EpisodeEnd::named)]
     end: Option<EpisodeEnd>,
     /// Write only episodes whose messages or output contain this text, in any letter case.
     #[arg(long)]
@@ -44,10 +44,6 @@ pub struct RolloutExportArgs {
     /// Also write the episodes of evaluations. Training on them would spoil the held-out tasks.
     #[arg(long)]
     evaluations: bool,
-}
-
-fn parse_end(name: &str) -> serde_json::Result<EpisodeEnd> {
-    serde_json::from_value(name.into())
 }
 
 /// What became of the job's episodes.

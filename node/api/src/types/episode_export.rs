@@ -1,7 +1,8 @@
 //! The pages of `starling rollout export`.
 
 use schemars::JsonSchema;
-use serde::{Deserialize, Serialize};
+use serde::de::Error as _;
+use serde::{Deserialize, Deserializer, Serialize};
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::{JobId, NodeId, RolloutId};
 
@@ -28,9 +29,16 @@ pub struct EpisodeFilter {
     /// An episode without a reward meets neither bound.
     pub min_reward: Option<f32>,
     pub max_reward: Option<f32>,
+    #[serde(deserialize_with = "known_end")]
     pub end: Option<EpisodeEnd>,
     /// A text that a message or the agent's output contains, in any letter case.
     pub text: Option<String>,
+}
+
+/// [`EpisodeEnd`] itself accepts any name, so a misspelled one would match nothing in silence.
+fn known_end<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<EpisodeEnd>, D::Error> {
+    let name = Option::<String>::deserialize(deserializer)?;
+    name.as_deref().map(EpisodeEnd::named).transpose().map_err(D::Error::custom)
 }
 
 /// The numbers of stored episodes that a filter has left out, each under the first cause that applies.
