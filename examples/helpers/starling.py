@@ -62,7 +62,7 @@ _TOOLS_WITH_METRICS_MAX = 24
 _THREADS_MAX = 1024
 _MODEL_ROUTE = re.compile(r"/(chat/completions|completions|responses|messages|messages/count_tokens)$")
 # A provider's keys and account must not reach the node, so other headers are left out.
-_REDIRECTED_HEADERS = ("accept", "anthropic-beta", "anthropic-version", "idempotency-key", "user-agent")
+_REDIRECTED_HEADERS = ("accept", "anthropic-beta", "anthropic-version", "idempotency-key", "user-agent", "x-stainless-retry-count")
 
 
 class Unavailable(Exception):
