@@ -76,3 +76,24 @@ async fn megabytes_of_evaluations_are_in_neither_the_stored_state_nor_the_status
     let state = world.nodes[&leader].core.groups().state(&model()).unwrap().get();
     assert!(state.jobs[0].is_deleted && state.jobs[0].evaluations.is_empty());
 }
+
+#[tokio::test(start_paused = true)]
+async fn ended_jobs_are_not_in_the_state_that_each_entry_rewrites_and_are_read_again_in_their_order() {
+    let mut world = World::start().await;
+    let mut sizes = Vec::new();
+    for number in (1..=12).rev() {
+        let (job, spec) = (JobId([number; 16]), Box::new(job_spec(Manifest::of(b"{}"))));
+        log(&world, ControlEntry::JobSubmitted { job, spec, at: Timestamp(1) }).await;
+        log(&world, ControlEntry::JobEnded { job, end: JobEnd::Stopped, by: None }).await;
+        sizes.push(bytes_on_the_path_of_a_step(&world).await[0]);
+    }
+    assert!(sizes[11] <= sizes[0] + 16, "{sizes:?}");
+
+    let leader = world.leader().unwrap();
+    let state_of = |world: &World| world.nodes[&leader].core.groups().state(&model()).unwrap().get();
+    let before = state_of(&world);
+    world.kill(leader);
+    world.restart(leader).await;
+    let after = state_of(&world);
+    assert!(after.jobs.len() == 12 && (&after.jobs, &after.results) == (&before.jobs, &before.results));
+}

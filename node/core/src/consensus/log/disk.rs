@@ -21,7 +21,7 @@ use starling_storage::{
 use crate::runtime::blocking;
 
 use super::consumed::by_version;
-use super::evaluations::EvaluationRows;
+use super::history::HistoryRows;
 use super::type_config::{Entry, LogId, Seat, StoredMembership, Vote};
 
 /// Longest value read back: a snapshot of some ten million consumed rollouts, as releases before 0.3.0 kept them.
@@ -38,7 +38,7 @@ pub(crate) struct Disk {
     retired: Arc<Mutex<bool>>,
 }
 
-/// The state machine after the entry `last_applied`, without the consumed rollouts and the evaluations.
+/// The state machine after the entry `last_applied`, without the consumed rollouts and its [`HistoryRows`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, serde::Deserialize)]
 pub(crate) struct AppliedState {
     pub(crate) last_applied: Option<LogId>,
@@ -267,7 +267,7 @@ impl Disk {
         self.log.put_meta_in(&mut batch, RaftMeta::Vote, &encode(&Vote::new(term, opener)));
         self.log.put_meta_in(&mut batch, RaftMeta::LastPurged, &encode(&last));
         self.log.put_meta_in(&mut batch, RaftMeta::Committed, &encode(&Some(last)));
-        self.put_applied(&mut batch, applied, &self.evaluation_rows()?);
+        self.put_applied(&mut batch, applied, &self.history_rows()?);
         batch.put(Family::RaftMeta, self.inviter_key(), encode(&None::<NodeId>));
         self.put_lineage(&mut batch, &lineage);
         self.write(|log| log.store().write(batch, Durability::Synced))?;
@@ -354,20 +354,20 @@ impl Disk {
     pub(crate) fn applied(&self) -> io::Result<AppliedState> {
         let mut applied: AppliedState = self.meta(RaftMeta::AppliedState)?.unwrap_or_default();
         applied.state.consumed = self.consumed_of(&applied.state)?;
-        self.evaluation_rows()?.put_into(&mut applied.state);
+        self.history_rows()?.put_into(&mut applied.state);
         Ok(applied)
     }
 
-    /// Adds the state to `batch`, with the change from the `stored` rows of evaluations to those that it returns.
+    /// Adds the state to `batch`, with the change from the `stored` rows to those that it returns.
     pub(super) fn put_applied(
         &self,
         batch: &mut Batch,
         mut applied: AppliedState,
-        stored: &EvaluationRows,
-    ) -> EvaluationRows {
+        stored: &HistoryRows,
+    ) -> HistoryRows {
         applied.state.consumed = Default::default();
-        let rows = EvaluationRows::take_from(&mut applied.state);
-        self.change_evaluation_rows(batch, stored, &rows);
+        let rows = HistoryRows::take_from(&mut applied.state);
+        self.change_history_rows(batch, stored, &rows);
         self.log.put_meta_in(batch, RaftMeta::AppliedState, &encode(&applied));
         rows
     }
@@ -388,13 +388,13 @@ impl Disk {
         &self,
         applied: AppliedState,
         steps: &[(StepCommitted, Term)],
-        stored: Option<EvaluationRows>,
-    ) -> io::Result<EvaluationRows> {
+        stored: Option<HistoryRows>,
+    ) -> io::Result<HistoryRows> {
         let mut batch = Batch::new();
         for (step, logged) in steps {
             self.put_step(&mut batch, step, *logged)?;
         }
-        let rows = self.put_applied(&mut batch, applied, &stored.map_or_else(|| self.evaluation_rows(), Ok)?);
+        let rows = self.put_applied(&mut batch, applied, &stored.map_or_else(|| self.history_rows(), Ok)?);
         self.write(|log| log.store().write(batch, Durability::Buffered))?;
         Ok(rows)
     }
@@ -406,7 +406,7 @@ impl Disk {
         for (version, ids) in by_version(consumed.to_sorted()) {
             self.put_consumed(&mut batch, version, &ids);
         }
-        self.put_applied(&mut batch, applied, &self.evaluation_rows()?);
+        self.put_applied(&mut batch, applied, &self.history_rows()?);
         self.write(|log| log.store().write(batch, Durability::Synced))
     }
 

@@ -2,7 +2,7 @@
 
 pub(super) mod consumed;
 pub(super) mod disk;
-mod evaluations;
+mod history;
 pub(super) mod log_store;
 mod salvaged;
 pub(super) mod state_machine;

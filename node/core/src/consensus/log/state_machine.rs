@@ -14,7 +14,7 @@ use starling_protocol::codec::{decode, encode};
 use starling_protocol::control::{Applied, ControlEntry, ModelState, Refusal, StepCommitted};
 
 use super::disk::{AppliedState, Disk, VALUE_LEN_BYTES_MAX};
-use super::evaluations::EvaluationRows;
+use super::history::HistoryRows;
 use super::type_config::{LogId, Snapshot, SnapshotMeta, StoredMembership, TypeConfig};
 use crate::membership::Membership;
 use crate::watch::Sender;
@@ -31,8 +31,8 @@ pub(crate) struct StateMachine {
     last_applied: Option<LogId>,
     membership: StoredMembership,
     state: Arc<ModelState>,
-    /// The evaluations in the store, once this state machine has written them.
-    saved_evaluations: Option<EvaluationRows>,
+    /// The rows in the store, once this state machine has written them.
+    saved_history: Option<HistoryRows>,
     feed: Sender<Arc<ModelState>>,
     snapshot: Arc<Mutex<Option<Snapshot>>>,
 }
@@ -53,7 +53,7 @@ impl StateMachine {
             last_applied,
             membership,
             state,
-            saved_evaluations: None,
+            saved_history: None,
             feed,
             snapshot: Arc::default(),
         })
@@ -74,14 +74,14 @@ impl StateMachine {
         let needed: BTreeSet<_> = self.state.needed_manifests().map(|manifest| manifest.hash).collect();
         let released: Vec<_> =
             self.feed.get().needed_manifests().filter(|it| !needed.contains(&it.hash)).cloned().collect();
-        let stored = self.saved_evaluations.take();
+        let stored = self.saved_history.take();
         let save = move |disk: &Disk| {
             if !released.is_empty() {
                 disk.note_released(&released);
             }
             disk.save_applied(applied, &steps, stored)
         };
-        self.saved_evaluations = Some(self.disk.run(save).await?);
+        self.saved_history = Some(self.disk.run(save).await?);
         if !Arc::ptr_eq(&self.state, &self.feed.get()) {
             self.feed.replace(self.state.clone());
         }
@@ -169,7 +169,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
             membership: meta.last_membership.clone(),
             state: state.clone(),
         };
-        self.saved_evaluations = None;
+        self.saved_history = None;
         self.disk.run(move |d| d.install(applied)).await?;
         self.last_applied = meta.last_log_id;
         self.membership = meta.last_membership.clone();

@@ -77,7 +77,7 @@ impl Disk {
                 self.put_step(&mut batch, &step, term)?;
             }
         }
-        self.put_applied(&mut batch, AppliedState { state, ..applied }, &self.evaluation_rows()?);
+        self.put_applied(&mut batch, AppliedState { state, ..applied }, &self.history_rows()?);
         batch.delete(Family::RaftMeta, raft_meta_key(self.group(), RaftMeta::Complete.name()));
         self.write(|log| log.store().write(batch, Durability::Synced))
     }
