@@ -15,8 +15,8 @@ parts_of() {
   case "$1" in
     simulator) echo simulation seeds pools planted long_jobs ;;
     mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs many_evaluations forks guest suspension ;;
-    engines) echo slow engines scaling engine_install pairs int4 images verification volunteers ;;
-    cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_cards first_gpu shared_engines cuda ;;
+    engines) echo slow engines torch torch_wheel scaling engine_install pairs int4 images verification volunteers ;;
+    cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_stub_torch cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments frameworks published notebook comparisons exports ;;
     packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
     by_name) echo learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up previous_release ;;
@@ -156,6 +156,20 @@ on_cuda_stub() {
 cuda_stub() { on_cuda_stub sampler; }
 cuda_stub_trainer() { on_cuda_stub trainer; }
 cuda_stub_node() { on_cuda_stub node; }
+cuda_stub_torch() {
+  local test=torch_families.Devices.test_on_the_cuda_stub_no_tensor_is_on_the_wrong_device
+  install_cuda_stub && (cd tests/python && CUDA_STUB_LOG=/dev/null "$STARLING_TEST_CUDA_STUB/python" -m unittest "$test")
+}
+torch() {
+  local python sweep=torch_families.Families.test_every_family_agrees_or_is_refused_with_its_cause
+  python="$(scripts/engine_cpu.sh)" &&
+    (cd tests/python && PATH="$target/release:$PATH" "$python" -m unittest -v "$sweep" torch_engine.{Families,Members})
+}
+torch_wheel() {
+  local venv="$target/venv-torch" wheels
+  make packages && wheels=("$target"/packages/*.whl) && python3 -m venv --clear "$venv" &&
+    "$venv/bin/pip" install --quiet --disable-pip-version-check "${wheels[0]}[torch]" && "$venv/bin/python" tests/python/torch_wheel.py -v
+}
 cuda_cards() { install_cuda_stub && STARLING_TEST_CALM_S=120 PATH="$target/release:$PATH" python3 tests/python/cuda_cards.py; }
 first_gpu() {
   local venv="$target/venv-wheel"

@@ -39,8 +39,11 @@ def install_engines(*, data: str | os.PathLike[str] | None = None, python: str |
         warn(f"the node on {node.data} chose its engine at its start, and is not this process's alone: restart it to use the GPU")
 
 
-def describe(node: Node) -> None:
-    """Names the device and the engine once for each node, and warns of an unused GPU every time."""
+def describe(node: Node, torch: Mapping[str, Any] | None = None) -> None:
+    """Names the device and the engine once for each node, and warns of an unused GPU every time.
+
+    `torch` is the job's `TorchChoice` of `node/api/src/types/fit.rs`, if it has one.
+    """
     status = node.insist("/starling/v1/status")
     # Only servers have an engine.
     engine, device = status.get("engine"), status["device"]
@@ -53,7 +56,11 @@ def describe(node: Node) -> None:
         elif "engine" in status:
             notify("this node is no server, so the job runs on the other machines of its mesh")
         notify(f"to open the dashboard, run: {_command(node, 'dashboard')}")
-    if gpu := engine and engine["without_vllm"]:
+    if torch:
+        notify(torch["text"])
+        if torch["warning"]:
+            warn(f"this machine's GPU is NOT USED: {torch['warning']}")
+    elif gpu := engine and engine["without_vllm"]:
         call = "starling.install_engines()" if node.data == data_directory(None) else f"starling.install_engines(data={str(node.data)!r})"
         remedy = f"vLLM cannot use it: {gpu['obstacle']}" if gpu["obstacle"] else f"To train on it with vLLM and PyTorch, first call {call}"
         if gpu["is_unused"]:

@@ -194,9 +194,9 @@ class Node:
         with log.open("ab") as output:
             offset = output.tell()
             # In its own session it misses the terminal's Ctrl-C, so that open episodes can be given back and other scripts go on.
-            use.process = subprocess.Popen(
-                words, stdin=subprocess.DEVNULL, stdout=output, stderr=output, start_new_session=True, creationflags=_CREATION_FLAGS
-            )
+            streams: dict[str, Any] = {"stdin": subprocess.DEVNULL, "stdout": output, "stderr": output}
+            variables = {"STARLING_SCRIPT_PYTHON": sys.executable or "", **os.environ}
+            use.process = subprocess.Popen(words, env=variables, start_new_session=True, creationflags=_CREATION_FLAGS, **streams)
         use.options = list(options)
         while not self._answers():
             if not use.is_starter():

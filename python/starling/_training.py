@@ -151,6 +151,7 @@ def submit(arguments: Mapping[str, Any], *options: str) -> Job:
 
     def tell_check(check: dict[str, Any]) -> None:
         checked.update(check)
+        describe(node, check["torch"])
         tell_fit(check["fit"], {"model": model, "trainer": given.get("trainer"), "node_options": node_options})
         for warning in check.get("warnings", ()):
             notify(warning)
@@ -159,7 +160,6 @@ def submit(arguments: Mapping[str, Any], *options: str) -> Job:
     with _job_files(table, tasks, heldout, transcripts, {**settings, "script": script}, needs_prompt) as files:
         node = Node(data, node_options)
         options += _make_way(node, table)
-        describe(node)
         report = _run_on_job(node, ["submit", "--show-check", *options], files, needs_prompt, tell_check)
     told = [*checked.get("warnings", ())]
     if checked["fit"]["verdict"] == "too_large" and not checked["fit"]["other_servers"]:

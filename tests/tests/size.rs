@@ -128,7 +128,7 @@ async fn an_unknown_architecture_is_carried_and_not_trained() -> anyhow::Result<
     ensure!(read_all(&export(&mesh, "out", &["--dtype", "auto"]).await?)? == files);
     let job = Job::tiny("unknown", 1).write(mesh.root())?;
     let report = mesh[0].cli_json(&["job", "submit", &job.display().to_string()]).await?;
-    ensure!(report["warnings"][0].to_string().contains("waits for a server with --engine vllm"), "{report}");
+    ensure!(report["warnings"][0].to_string().contains("waits for a server with PyTorch"), "{report}");
     until("the leader says what it waits for", LIMIT, async || {
         let doing = mesh[0].admin("/status").await.map_err(|e| format!("{e:#}"))?["doing"].to_string();
         let is_said = doing.contains("waiting for a server that can train") && doing.contains("qwen3_moe");

@@ -99,6 +99,10 @@ impl ComputeError {
         }
     }
 
+    pub fn external(cause: impl std::error::Error + Send + Sync + 'static) -> Self {
+        Self::External(Box::new(cause))
+    }
+
     pub fn checkpoint(part: &'static str) -> impl FnOnce(CheckpointError) -> Self {
         move |cause| Self::Checkpoint { part, cause }
     }

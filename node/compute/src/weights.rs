@@ -1,5 +1,6 @@
 //! The weights that a node hands to an engine.
 
+use crate::Probe;
 use starling_checkpoint::tensor_files::TensorFiles;
 use starling_protocol::Hash;
 use starling_protocol::files::NamedFiles;
@@ -59,6 +60,17 @@ pub struct ModelWeights {
     pub adapters: Option<Arc<[u8]>>,
     /// The `dtype` of their job, in which a new engine computes so that it agrees with the job's trainer.
     pub dtype: WeightDtype,
+}
+
+impl ModelWeights {
+    /// The probe that their trainer has published with them.
+    #[must_use]
+    pub fn probe(&self) -> Option<Probe> {
+        match &self.adapters {
+            Some(adapters) => Probe::of_file(adapters),
+            None => self.base.files.values().find_map(|file| Probe::of_file(file.bytes())),
+        }
+    }
 }
 
 impl From<Arc<WeightFiles>> for ModelWeights {

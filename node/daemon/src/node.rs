@@ -65,11 +65,13 @@ pub struct Node {
     pub progress: Arc<Mutex<Vec<JobProgress>>>,
     pub notifier: Arc<Notifier>,
     pub(crate) engine: Arc<EngineSummary>,
+    /// Set if PyTorch takes some or all models without vLLM.
+    pub torch: Option<Arc<starling_external::TorchEngine>>,
 }
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier, job_progress, advantages, submissions, data, secrets, engine, model_choice
+    progress, notifier, job_progress, advantages, submissions, data, secrets, engine, torch, model_choice
 );
 
 impl std::fmt::Debug for Node {

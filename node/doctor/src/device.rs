@@ -61,6 +61,9 @@ fn try_out(target: &Target) -> Vec<Outcome> {
     if !target.settings.roles.contains(&Role::Server) {
         return vec![Outcome::Fine("only servers run models".into())];
     }
+    if target.settings.engine == starling_external::EngineChoice::Torch {
+        return vec![Outcome::Fine("PyTorch chooses the device".into())];
+    }
     if super::engine::is_vllm(target) {
         return vec![Outcome::Fine("vLLM and PyTorch choose the device".into())];
     }

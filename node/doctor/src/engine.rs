@@ -9,7 +9,7 @@ use starling_compute::memory::Shortage;
 use starling_daemon::config::llama_cpp;
 use starling_external::{
     Capacity, CudaError, Driver, EngineChoice, Gpu, ParallelismError, Plan, PlanInput, SampleLimit, SetupError, Survey,
-    check_architecture, check_config, is_installed, pinned_gpus,
+    check_architecture, check_config, check_gpus, is_installed, pinned_gpus,
 };
 use starling_protocol::job::{TrainerSpec, WeightDtype};
 use starling_protocol::record::Role;
@@ -19,14 +19,15 @@ fn choice(target: &Target) -> EngineChoice {
 }
 
 fn is_required(target: &Target) -> bool {
-    choice(target).requires_vllm(target.settings.engine_python.as_deref())
+    *target.requires_vllm.get_or_init(|| choice(target).requires_vllm(target.settings.engine_python.as_deref()))
 }
 
 /// `None` if vLLM is neither installed nor asked for. Blocks.
 fn survey(target: &Target) -> Option<&Result<Survey, SetupError>> {
     let surveyed = target.surveyed.get_or_init(|| {
         let directory = target.data.engine();
-        (is_required(target) || choice(target) == EngineChoice::Auto && is_installed(&directory)).then(|| {
+        let may_be_installed = choice(target) == EngineChoice::Auto && target.settings.engine_python.is_none();
+        (is_required(target) || may_be_installed && is_installed(&directory)).then(|| {
             // A node that runs has planned for all of the GPU's memory, so none is taken to measure it.
             let driver = if target.node.is_some() { Driver::list() } else { Driver::find() };
             Survey::new(target.settings.engine_python.as_deref(), &directory, &driver)
@@ -47,6 +48,7 @@ pub(super) fn look(target: &Target) -> Vec<Outcome> {
     let of_llama_cpp = super::llama_cpp::look(target);
     let own = match survey(target) {
         None if !of_llama_cpp.is_empty() => Vec::new(),
+        None if choice(target) == EngineChoice::Torch => vec![Outcome::Fine("PyTorch is selected".into())],
         None if choice(target) == EngineChoice::Builtin => {
             vec![Outcome::Fine("the built-in engine is selected".into())]
         }
@@ -132,6 +134,11 @@ fn plan(target: &Target, model: &Model, gpus: &[Gpu], host_free_bytes: u64) -> R
         let remedy = "Use a model that transformers and vLLM load without code of its own.";
         Finding::new(Fault::ModelRefused, what, "this node cannot serve it", remedy).saying(error.to_string())
     })?;
+    check_gpus(&model.config_json, gpus, target.settings.engine_dtype).map_err(|error| {
+        let what = format!("vLLM cannot run {} on this GPU", model.name);
+        Finding::new(Fault::ModelRefused, what, "this node cannot serve it", "Follow that advice.")
+            .saying(error.to_string())
+    })?;
     let parallelism = target.settings.gpus.parallelism;
     parallelism
         .check_model(&shape)
@@ -148,7 +155,7 @@ fn refused_option(error: &ParallelismError, effect: &str) -> Finding {
     Finding::new(Fault::Option, error.to_string(), effect, "Correct it: `starling node run --help`.")
 }
 
-fn short(doing: &str, shortage: &Shortage, effect: &str) -> Finding {
+pub(super) fn short(doing: &str, shortage: &Shortage, effect: &str) -> Finding {
     let remedy = format!("Stop other programs. Otherwise {}.", shortage.help());
     Finding::new(Fault::MemoryShort, format!("{doing} {}", shortage.numbers()), effect, remedy)
 }

@@ -33,6 +33,7 @@ mod store;
 pub mod target;
 mod template;
 mod together;
+mod torch;
 pub mod trial;
 mod version;
 
@@ -54,6 +55,8 @@ use tokio::time::timeout;
 
 /// Longest time of a check. All run side by side, and the whole run takes at most five seconds.
 const CHECK_LIMIT: Duration = Duration::from_millis(3500);
+/// The exception is PyTorch without vLLM, whose device is tried if a model needs it. Importing it takes seconds.
+const PYTORCH_LIMIT: Duration = Duration::from_mins(2);
 
 const NO_NODE: &str = "no node runs here yet";
 
@@ -89,6 +92,7 @@ pub async fn check(target: &Target) -> Report {
         ("chat template", aside(target, template::look)),
         ("device", device::look(target).boxed()),
         ("engine", aside(target, engine::look)),
+        ("PyTorch", aside(target, torch::look)),
         ("processor", aside(target, processor::look)),
         ("limits", aside(target, limits::look)),
         ("sensors", aside(target, guest::sensors)),
@@ -98,8 +102,9 @@ pub async fn check(target: &Target) -> Report {
         ("HTTP", aside(target, http::look)),
     ];
     let in_time = checks.map(|(name, check)| async move {
-        let late = |_elapsed| vec![Outcome::NotMeasured(format!("no result within {CHECK_LIMIT:?}"))];
-        (name, timeout(CHECK_LIMIT, check).await.unwrap_or_else(late))
+        let limit = if name == "PyTorch" { PYTORCH_LIMIT } else { CHECK_LIMIT };
+        let late = |_elapsed| vec![Outcome::NotMeasured(format!("no result within {limit:?}"))];
+        (name, timeout(limit, check).await.unwrap_or_else(late))
     });
     let mut report = Report::default();
     for (name, outcomes) in join_all(in_time).await {

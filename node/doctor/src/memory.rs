@@ -81,7 +81,10 @@ fn cpu() -> Option<Opened> {
 /// check calls this where there may be one.
 pub(super) fn of_models(target: &Target, opened: &Opened) -> Vec<Outcome> {
     let limit = if opened.device.tensors().is_cpu() { Facts::of_machine().limit() } else { String::new() };
-    let own = target.models().iter().filter(|model| !super::llama_cpp::serves(target, model));
+    let own = target
+        .models()
+        .iter()
+        .filter(|model| !super::torch::is_wanted(target, model) && !super::llama_cpp::serves(target, model));
     own.flat_map(|model| of_model(target, model, opened, &limit)).collect()
 }
 

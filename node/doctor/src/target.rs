@@ -32,6 +32,8 @@ pub struct Target {
     pub inspected: Arc<OnceLock<Vec<Model>>>,
     /// What vLLM would run on, once a check has looked; `None` if it is neither installed nor asked for.
     pub surveyed: Arc<OnceLock<Option<Result<Survey, SetupError>>>>,
+    /// Whether the node would refuse to start without vLLM, once a check has looked.
+    pub requires_vllm: Arc<OnceLock<bool>>,
 }
 
 impl Target {
@@ -58,8 +60,8 @@ impl Target {
 
     fn new(data: DataDir, args: RunArgs, settings: RunSettings, node: Option<Node>) -> Self {
         let (args, settings) = (Arc::new(args), Arc::new(settings));
-        let (inspected, surveyed) = (Arc::default(), Arc::default());
-        Self { data, args, settings, node, ticket: None, task: None, job: None, inspected, surveyed }
+        let (inspected, surveyed, requires_vllm) = Default::default();
+        Self { data, args, settings, node, ticket: None, task: None, job: None, inspected, surveyed, requires_vllm }
     }
 
     /// The models of `--model`, and the one that the job brings. One that cannot be read is missing: the engine names

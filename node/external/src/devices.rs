@@ -16,6 +16,8 @@ pub enum Devices {
     Cpu(usize),
     /// One process on each of these GPUs, which are numbered among those that the node sees.
     Gpus(Vec<u32>),
+    /// One process on the device that PyTorch calls so, such as `mps` or `cuda:1`.
+    Named(String),
 }
 
 impl Devices {
@@ -24,14 +26,15 @@ impl Devices {
         match self {
             Self::Cpu(processes) => *processes,
             Self::Gpus(gpus) => gpus.len(),
+            Self::Named(_) => 1,
         }
     }
 
-    /// Empty for the CPU.
+    /// Empty unless they are numbered.
     #[must_use]
     pub fn gpus(&self) -> &[u32] {
         match self {
-            Self::Cpu(_) => &[],
+            Self::Cpu(_) | Self::Named(_) => &[],
             Self::Gpus(gpus) => gpus,
         }
     }
@@ -44,6 +47,9 @@ impl Devices {
 
 impl fmt::Display for Devices {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if let Self::Named(name) = self {
+            return f.write_str(name);
+        }
         let mut gpus = self.gpus().to_vec();
         gpus.sort_unstable();
         let ranges = gpus.chunk_by(|a, b| a + 1 == *b).map(|run| match run {

@@ -6,13 +6,15 @@ mod run;
 mod select;
 #[cfg(test)]
 mod tests;
+mod torch_environment;
 
 pub use environment::{Environment, Versions};
 pub use error::SetupError;
 pub use select::{EngineChoice, Installation, Survey, select};
+pub use torch_environment::TorchEnvironment;
 
 use crate::{CudaError, CudaVersion, Devices, Driver, Gpu, Placement, Python};
-use run::run;
+pub(crate) use run::run;
 use starling_protocol::job::WeightDtype;
 use std::fs::{self, File, TryLockError};
 use std::io;
@@ -69,7 +71,9 @@ pub fn is_installed(engine_directory: &Path) -> bool {
     engine_directory.join("env").join(STAMP).exists()
 }
 
-fn installed_python(engine_directory: &Path) -> PathBuf {
+/// The Python of that installation.
+#[must_use]
+pub fn installed_python(engine_directory: &Path) -> PathBuf {
     engine_directory.join("env/bin/python")
 }
 

@@ -9,11 +9,13 @@ mod sizes;
 #[cfg(test)]
 mod tests;
 mod together;
+mod torch;
 
 pub use capacity::Capacity;
 pub use sampler::Batch;
 pub(crate) use sizes::offloading_saves;
 pub use together::{BaseInput, BasePlan};
+pub use torch::TorchPlan;
 
 use crate::{Devices, Gpu, Parallelism};
 use serving::{Serving, numbered};

@@ -2,6 +2,8 @@
 
 use crate::cuda::WSL_LIBRARIES;
 use crate::{Devices, Gpu};
+use starling_machine::Os;
+use starling_machine::programs::{BASIC_VARIABLES, TEMPORARY_VARIABLES, UTF8_ENVIRONMENT};
 use starling_protocol::job::WeightDtype;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -9,11 +11,13 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// Variables that an engine inherits: those by which an operator finds and tunes drivers and compilers. All others stay
-/// with the node, as any of them may be a token.
-const INHERITED: [&str; 7] = ["PATH", "LANG", "LC_ALL", "LD_LIBRARY_PATH", "CC", "CXX", "TZ"];
-const INHERITED_PREFIXES: [&str; 10] =
-    ["CUDA_", "NVIDIA_", "NCCL_", "ROCM_", "HIP_", "HSA_", "VLLM_", "TORCH", "PYTORCH_", "TRITON_"];
+/// Variables that an engine inherits beside the basic ones: those by which an operator finds and tunes drivers and
+/// compilers. All others stay with the node, as any of them may be a token.
+const INHERITED: [&str; 3] = ["LD_LIBRARY_PATH", "CC", "CXX"];
+const INHERITED_PREFIXES: [&str; 13] = [
+    "CUDA_", "NVIDIA_", "NCCL_", "ROCM_", "HIP_", "HSA_", "VLLM_", "TORCH", "PYTORCH_", "TRITON_", "ONEAPI_", "SYCL_",
+    "ZE_",
+];
 const SECRET_WORDS: [&str; 4] = ["KEY", "TOKEN", "SECRET", "PASSWORD"];
 
 /// Variables that keep the libraries off the network, and from running code that a model names.
@@ -28,7 +32,7 @@ const OFFLINE: [(&str, &str); 8] = [
     ("PYTHONUNBUFFERED", "1"),
 ];
 
-/// A Python with vLLM, PyTorch, transformers and PEFT.
+/// A Python with PyTorch, transformers and PEFT, and perhaps with vLLM.
 #[derive(Clone, Debug)]
 pub struct Python {
     program: PathBuf,
@@ -98,11 +102,19 @@ impl Python {
         command.env_clear().env("TORCHINDUCTOR_CACHE_DIR", self.home().join(".cache/inductor"));
         // Otherwise vLLM moves it when it compiles, and the next start, which loads the result, finds no kernels.
         command.env("TRITON_CACHE_DIR", self.home().join(".triton/cache"));
-        command.envs(inherited(std::env::vars_os())).envs(OFFLINE);
+        command.envs(inherited(std::env::vars_os())).envs(OFFLINE).envs(UTF8_ENVIRONMENT.iter().copied());
+        if Os::CURRENT == Os::Windows {
+            command.env("USERPROFILE", self.home()).envs(TEMPORARY_VARIABLES.iter().map(|name| (name, self.scratch())));
+        }
         let visible = std::env::var("CUDA_VISIBLE_DEVICES").ok();
         let name = |gpu: &u32| device(*gpu, self.uuids.get(gpu), visible.as_deref());
         let gpus: Vec<_> = placement.devices.gpus().iter().map(name).collect();
-        command.env("CUDA_VISIBLE_DEVICES", gpus.join(","));
+        if let Devices::Named(_) = placement.devices {
+            // On a Mac, threads that convert weights while they load them crash (huggingface/transformers#48029).
+            command.env("HF_DEACTIVATE_ASYNC_LOAD", "1");
+        } else {
+            command.env("CUDA_VISIBLE_DEVICES", gpus.join(","));
+        }
         command.env("OMP_NUM_THREADS", placement.threads.to_string()).env("HOME", self.home());
         // vLLM compiles kernels with programs of its environment, such as ninja.
         let paths = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
@@ -137,7 +149,9 @@ fn device(gpu: u32, uuid: Option<&String>, visible: Option<&str>) -> String {
 fn inherited(all: impl Iterator<Item = (OsString, OsString)>) -> impl Iterator<Item = (OsString, OsString)> {
     all.filter(|(name, _)| {
         let name = name.to_string_lossy();
-        let is_wanted = INHERITED.contains(&&*name) || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
+        // Windows ignores the case of names.
+        let is_named = BASIC_VARIABLES.iter().chain(&INHERITED).any(|own| own.eq_ignore_ascii_case(&name));
+        let is_wanted = is_named || INHERITED_PREFIXES.iter().any(|prefix| name.starts_with(prefix));
         is_wanted && !name.split('_').any(|word| SECRET_WORDS.contains(&word))
     })
 }

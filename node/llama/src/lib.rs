@@ -8,13 +8,10 @@ mod install;
 mod link;
 mod messages;
 mod model;
+mod passes;
 mod plan;
 mod release;
 mod sampler;
-mod scheduler;
-mod self_test;
-mod sequence;
-mod slots;
 pub mod worker;
 
 pub use compute::{Preference, WithLlama};
@@ -42,16 +39,8 @@ pub enum LlamaError {
     #[error("llama.cpp: {0}")]
     Worker(String),
     /// The sampler has ended with this failure.
-    #[error("{0}")]
-    Stopped(String),
-    #[error(
-        "llama.cpp's log-probabilities differ from those in the trainer by {0:.3} nats a token, which rounding does not explain"
-    )]
-    Probe(f32),
-    #[error(
-        "llama.cpp computes wrong values on this GPU: a batch of {sequences} sequences differs from single tokens by {nats:.2} nats a token; update its driver, or pass --device cpu"
-    )]
-    SelfTest { sequences: usize, nats: f32 },
+    #[error(transparent)]
+    Stopped(#[from] starling_batching::BatchingError),
     #[error(transparent)]
     Checkpoint(#[from] CheckpointError),
     #[error("cannot write llama.cpp's files or start its process: {0}")]

@@ -2,8 +2,7 @@
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
-use starling_compute::SamplingParams;
-use starling_compute::draw::Draw;
+use starling_batching::{Chunk, Edit, Sizes};
 use std::io::{self, BufRead, Write};
 use std::path::PathBuf;
 
@@ -18,7 +17,7 @@ pub(crate) enum Call {
     Load { file: PathBuf, sizes: Sizes, is_f32: bool },
     /// Replaces the adapters.
     Adapt(Option<PathBuf>),
-    /// Its reply is a [`PassOutcome`].
+    /// Its reply is a [`starling_batching::PassOutcome`].
     Pass { edits: Vec<Edit>, chunks: Vec<Chunk> },
 }
 
@@ -38,61 +37,6 @@ impl std::fmt::Display for Gpu {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{} ({}, {} free)", self.name, self.backend, starling_compute::memory::Bytes(self.free_bytes))
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct Sizes {
-    pub(crate) cache_tokens: usize,
-    pub(crate) pass_tokens: usize,
-    pub(crate) slots: usize,
-}
-
-/// A change of the KV cache. A slot is one of llama.cpp's sequences.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) enum Edit {
-    Truncate {
-        slot: usize,
-        len: usize,
-    },
-    /// An empty slot shares the first tokens of another.
-    Share {
-        from: usize,
-        to: usize,
-        len: usize,
-    },
-}
-
-/// The next tokens of a slot.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) struct Chunk {
-    pub(crate) slot: usize,
-    pub(crate) start: usize,
-    pub(crate) tokens: Vec<u32>,
-    /// One for each of its last tokens.
-    pub(crate) outputs: Vec<Output>,
-}
-
-/// What becomes of a row of logits, which is too large to be sent.
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum Output {
-    /// `context` is empty unless penalties need it.
-    Draw {
-        sampling: SamplingParams,
-        context: Vec<u32>,
-        allowed: Option<Vec<u32>>,
-    },
-    Score {
-        token: u32,
-        top: u8,
-    },
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub(crate) enum PassOutcome {
-    /// One for each output; `None` where logits are not finite.
-    Computed(Vec<Option<Draw>>),
-    /// The edits were made, and nothing was computed.
-    CacheFull,
 }
 
 /// The encoded value, or why the call has failed.

@@ -1,7 +1,8 @@
 //! libllama's device, model, context and adapters behind safe calls.
 
 use crate::bindings::{Api, Batch, Handle, TYPE_F32, c_path, owned};
-use crate::messages::{Chunk, Edit, Gpu, Sizes};
+use crate::messages::Gpu;
+use starling_batching::{Chunk, Edit, Sizes};
 use starling_compute::memory::LEAST_TOKENS;
 use starling_machine::Os;
 use std::path::Path;

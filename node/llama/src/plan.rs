@@ -1,6 +1,6 @@
 //! How much memory llama.cpp takes for a model, and how large its KV cache and its batches are.
 
-use crate::messages::Sizes;
+use starling_batching::Sizes;
 use starling_checkpoint::ModelShape;
 use starling_compute::memory::{Bytes, LEAST_TOKENS, Remedy, Shortage};
 use starling_protocol::job::WeightDtype;

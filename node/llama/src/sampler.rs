@@ -2,15 +2,15 @@
 
 use crate::gguf_cache::GgufCache;
 use crate::link::{Kernels, Link};
-use crate::scheduler::{Command, Scheduler, State, Swap};
-use crate::sequence::{Sequence, Work};
+use crate::passes::{Files, Passes};
 use crate::{BUILD, Gpu, LlamaError, Plan, PlanInput, Runtime};
 use parking_lot::Mutex;
+use starling_batching::{Batcher, Swap};
 use starling_checkpoint::gguf_export::{GgufFamily, GgufFile, GgufPrecision};
 use starling_compute::memory::usual_lora;
 use starling_compute::{
-    ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelSize, ModelWeights, Probe, ScoreRequest,
-    ScoreSink, TokenSink, check_token_ids,
+    ComputeError, Engine, EngineError, GenerateRequest, InferenceStats, ModelSize, ModelWeights, ScoreRequest,
+    ScoreSink, TokenSink,
 };
 use starling_machine::Process;
 use starling_protocol::job::WeightDtype;
@@ -18,11 +18,8 @@ use starling_protocol::{Hash, PolicyVersion};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::mpsc::{Sender, channel, sync_channel};
 use std::time::{Duration, Instant};
 
-/// Requests that may wait, which also bounds the scheduler's channel: 128 MiB with 32,768 tokens each.
-const WAITING_MAX: usize = 1024;
 const EXIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// A node's settings for llama.cpp.
@@ -66,8 +63,7 @@ impl LlamaOptions {
 /// Dropping it ends the worker.
 #[derive(Debug)]
 pub struct LlamaSampler {
-    commands: Sender<Command>,
-    state: Arc<Mutex<State>>,
+    batcher: Batcher<Files>,
     process: Arc<Process>,
     family: GgufFamily,
     config_hash: Hash,
@@ -124,11 +120,10 @@ impl LlamaSampler {
         let (backend, device) = gpu.as_ref().map_or(("cpu", "the CPU"), |gpu| (&gpu.backend, &gpu.name));
         tracing::info!("starting llama.cpp on {device}: {plan}");
         let (process, is_f32) = (link.process.clone(), options.dtype == WeightDtype::F32);
-        let (scheduler, (commands, received)) =
-            (Scheduler::new(link, family.shape.clone(), plan.sizes, is_f32), channel());
-        let sampler = Self {
-            commands,
-            state: scheduler.state.clone(),
+        let (is_recurrent, aborts) = (family.shape.linear_attention_layers > 0, options.aborts.clone());
+        let passes = Passes { link, sizes: plan.sizes, is_f32, is_recurrent, aborts };
+        Ok(Self {
+            batcher: Batcher::start(passes, &family.shape, plan.sizes).map_err(LlamaError::from)?,
             process,
             family,
             config_hash: Hash::of(size.config),
@@ -138,11 +133,7 @@ impl LlamaSampler {
             name: format!("llama.cpp b{BUILD}"),
             numeric_class: format!("llama.cpp-b{BUILD}-{backend}-{}", if is_f32 { "f32" } else { "f16" }),
             gpu,
-        };
-        let thread = std::thread::Builder::new().name("llama-scheduler".into());
-        let aborts = options.aborts.clone();
-        thread.spawn(move || scheduler.run(&received, &aborts)).map_err(LlamaError::from)?;
-        Ok(sampler)
+        })
     }
 
     #[must_use]
@@ -151,11 +142,8 @@ impl LlamaSampler {
     }
 
     /// Completions go on while the files are written.
-    fn swap(
-        &self,
-        ModelWeights { base, adapters, .. }: &ModelWeights,
-        version: PolicyVersion,
-    ) -> Result<(), LlamaError> {
+    fn swap(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), LlamaError> {
+        let ModelWeights { base, adapters, .. } = weights;
         let (cache, mut loaded) = (GgufCache::lock(&self.options.engine_directory), self.base.lock());
         let converted = adapters.as_ref().map(|it| GgufFile::of_adapters(&self.family, &base.files, it)).transpose()?;
         let write_base = || {
@@ -169,35 +157,15 @@ impl LlamaSampler {
         };
         let new_base = (*loaded != Some(base.files_hash)).then(write_base).transpose()?;
         let file = converted.map(|content| cache.adapters(&content)).transpose()?;
-        let probe = match adapters {
-            Some(adapters) => Probe::of_file(adapters),
-            None => base.files.values().find_map(|file| Probe::of_file(file.bytes())),
-        };
-        let swap = Swap {
-            base: new_base,
-            adapters: file.as_deref().map(Path::to_owned),
-            probe,
+        self.batcher.swap(Swap {
+            has_new_base: new_base.is_some(),
+            weights: Files { base: new_base, adapters: file.as_deref().map(Path::to_owned) },
+            probe: weights.probe(),
             tests_device: self.gpu.is_some() && loaded.is_none(),
             version: version.0,
-        };
-        let (done, outcome) = sync_channel(1);
-        drop(self.commands.send(Command::Swap(swap, done)));
-        outcome.recv().map_err(|_closed| LlamaError::Stopped(self.failure().unwrap_or_default()))?;
+        })?;
         *loaded = Some(base.files_hash);
         Ok(())
-    }
-
-    fn queue_up(&self, sequence: Sequence) -> Result<(), EngineError> {
-        let mut state = self.state.lock();
-        match state.stats.waiting + state.sent {
-            _ if state.failure.is_some() => Err(EngineError::Stopped),
-            _ if sequence.tokens.len() > state.cache_tokens => Err(EngineError::NoRoom { limit: state.cache_tokens }),
-            waiting @ WAITING_MAX.. => Err(EngineError::Busy { waiting, limit: WAITING_MAX }),
-            _ => {
-                state.sent += 1;
-                self.commands.send(Command::Run(sequence)).map_err(|_closed| EngineError::Stopped)
-            }
-        }
     }
 }
 
@@ -209,20 +177,11 @@ impl Drop for LlamaSampler {
 
 impl Engine for LlamaSampler {
     fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
-        let (GenerateRequest { prompt, mut sampling, constraint }, shape) = (request, &self.family.shape);
-        sampling.validate()?;
-        check_token_ids(shape.vocab_size, "prompt", &prompt, shape.context_len - 1)?;
-        sampling.max_tokens =
-            sampling.max_tokens.min(u32::try_from(shape.context_len - prompt.len()).unwrap_or(u32::MAX));
-        self.queue_up(Sequence {
-            tokens: prompt,
-            work: Work::Generate { sampling, constraint: constraint.map(Box::new), sink },
-        })
+        self.batcher.generate(request, sink)
     }
 
-    fn score(&self, ScoreRequest { tokens, top }: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
-        check_token_ids(self.family.shape.vocab_size, "tokens", &tokens, self.family.shape.context_len)?;
-        self.queue_up(Sequence { tokens, work: Work::Score { top: top.max(1), rows: Vec::new(), sink } })
+    fn score(&self, request: ScoreRequest, sink: Box<dyn ScoreSink>) -> Result<(), EngineError> {
+        self.batcher.score(request, sink)
     }
 
     fn swap_weights(&self, weights: &ModelWeights, version: PolicyVersion) -> Result<(), ComputeError> {
@@ -230,7 +189,7 @@ impl Engine for LlamaSampler {
     }
 
     fn failure(&self) -> Option<String> {
-        self.state.lock().failure.clone()
+        self.batcher.failure().map(|why| why.to_string())
     }
 
     fn name(&self) -> &str {
@@ -251,7 +210,6 @@ impl Engine for LlamaSampler {
     }
 
     fn stats(&self) -> InferenceStats {
-        let state = self.state.lock();
-        InferenceStats { waiting: state.stats.waiting + state.sent, ..state.stats }
+        self.batcher.stats()
     }
 }

@@ -1,13 +1,11 @@
 //! The child process, which is the `starling` program itself. It ends with its standard input, or at the first failure.
 
 use crate::bindings::Api;
-use crate::messages::{Call, Output, PassOutcome, Reply, receive, send};
+use crate::messages::{Call, Reply, receive, send};
 use crate::model::{Model, best_gpu};
 use rayon::prelude::*;
 use serde::Serialize;
-use starling_compute::SamplingParams;
-use starling_compute::draw::{Draw, Sampler};
-use starling_compute::simd::logprob::logprob_entropy;
+use starling_batching::{Output, PassOutcome};
 use starling_machine::this_process;
 use std::error::Error;
 use std::io;
@@ -54,6 +52,7 @@ fn serve() -> Result<(), Box<dyn Error>> {
                 edits.into_iter().try_for_each(|edit| model.edit(edit))?;
                 let rows = model.decode(&chunks)?;
                 let outputs: Vec<_> = chunks.into_iter().flat_map(|chunk| chunk.outputs).collect();
+                let evaluate = |(output, logits): (Output, &[f32])| output.evaluate(logits);
                 let all =
                     |rows| outputs.into_par_iter().zip(rows).with_min_len(ROWS_PER_THREAD).map(evaluate).collect();
                 reply(&rows.map(all).map_or(PassOutcome::CacheFull, PassOutcome::Computed))?;
@@ -62,17 +61,4 @@ fn serve() -> Result<(), Box<dyn Error>> {
         }
     }
     Ok(())
-}
-
-fn evaluate((output, logits): (Output, &[f32])) -> Option<Draw> {
-    match output {
-        Output::Draw { sampling, context, allowed } => {
-            Sampler::new(sampling, &context).draw_masked(logits, allowed.as_deref())
-        }
-        Output::Score { token, top } => {
-            let logprob = Some(logprob_entropy(logits, token as usize, 1.0).0).filter(|it| it.is_finite())?;
-            let top = Sampler::new(SamplingParams { top_logprobs: top, ..SamplingParams::default() }, &[]).top(logits);
-            Some(Draw { id: token, logprob, sampling_logprob: logprob, masked_logprob: None, top })
-        }
-    }
 }

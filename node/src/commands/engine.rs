@@ -6,6 +6,7 @@ use starling_api::data_dir::DataDir;
 use starling_api::terminal::{Passing, Terminal};
 use starling_api::units::harmless;
 use starling_api::{BadInput, print};
+use starling_daemon::config::torch;
 use starling_external::{
     Capacity, Devices, Driver, EngineChoice, Environment, Gpu, Installer, Placement, Progress, Python, Survey,
     Versions, check_private, is_installed, pinned_gpus, run_remote_rank,
@@ -45,6 +46,7 @@ pub fn install(
         (EngineChoice::LlamaCpp, ..) => {
             Err(BadInput::wrap(anyhow!("--python: not with llama.cpp, which needs no Python")))
         }
+        (EngineChoice::Torch, ..) => Err(BadInput::wrap(anyhow!("PyTorch has no installer: {}", torch::ADVICE))),
         (_, Some(_), _) => Err(BadInput::wrap(anyhow!("--from: only with llama.cpp, as vLLM comes from PyPI"))),
         (_, None, _) => install_vllm(data, options, json),
     }

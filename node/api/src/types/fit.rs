@@ -15,6 +15,18 @@ pub struct EngineSummary {
     pub warnings: Vec<String>,
     /// An NVIDIA GPU on which vLLM and PyTorch do not run, although the node's options allow that.
     pub without_vllm: Option<GpuWithoutVllm>,
+    /// Why the Python that the node was started from cannot take other families than the built-in engine's, and what helps.
+    #[serde(default)]
+    pub without_torch: Option<String>,
+}
+
+/// How PyTorch without vLLM computes a job's model on the node that was asked.
+#[derive(Clone, Debug, Serialize, Deserialize, JsonSchema)]
+pub struct TorchChoice {
+    /// The device and the precision with their reasons, for people.
+    pub text: String,
+    /// Why a GPU stays unused.
+    pub warning: Option<String>,
 }
 
 /// An NVIDIA GPU of a server that has no vLLM.

@@ -1,6 +1,6 @@
 //! Jobs and their training steps.
 
-use super::fit::{Fit, MemoryShortage};
+use super::fit::{Fit, MemoryShortage, TorchChoice};
 use crate::points::Point;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -445,6 +445,9 @@ pub struct JobChecked {
     /// Whether this node has the memory to train the job.
     #[serde(default)]
     pub fit: Fit,
+    /// Set if PyTorch without vLLM would have the model on this node.
+    #[serde(default)]
+    pub torch: Option<TorchChoice>,
     /// Whether the mesh has the job's model or teacher, but not the weights that the job names, so it needs their files.
     pub imports_again: bool,
 }

@@ -137,22 +137,23 @@ impl RunArgs {
 #[derive(Debug, Clone, Args)]
 #[command(next_help_heading = "Engine")]
 pub struct EngineArgs {
-    /// The engine: builtin, vllm (vLLM for inference and PyTorch for training), llama.cpp (for inference, while the
-    /// built-in engine trains on the CPU), or auto. auto selects vllm with --engine-python, or if `starling engine
-    /// install` has run, there is an NVIDIA GPU and --device is auto or cuda. If llama.cpp is installed, auto gives it
-    /// the models that it serves better.
-    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm|llama.cpp")]
+    /// The engine: builtin, torch (PyTorch alone), vllm (vLLM for inference and PyTorch for training), llama.cpp (for
+    /// inference, while the built-in engine trains on the CPU), or auto. auto selects vllm if --engine-python has it, or if
+    /// `starling engine install` has run, there is an NVIDIA GPU and --device is auto or cuda. Otherwise the built-in engine
+    /// takes its families, and PyTorch the others. If llama.cpp is installed, auto gives it the models that it serves better.
+    #[arg(long, default_value = "auto", value_name = "auto|builtin|torch|vllm|llama.cpp")]
     pub engine: String,
     /// The directory with your own build of libllama, in place of the one from `starling engine install llama.cpp`.
     #[arg(long, value_name = "DIR")]
     pub llama_cpp_lib: Option<PathBuf>,
-    /// The Python of your own environment with vLLM, PyTorch, transformers and PEFT, in place of the one from
-    /// `starling engine install`.
+    /// The Python of your own environment with PyTorch, transformers and PEFT, and perhaps with vLLM, in place of the one
+    /// from `starling engine install`.
     #[arg(long, value_name = "PATH")]
     pub engine_python: Option<PathBuf>,
-    /// The precision in which vLLM, PyTorch and llama.cpp compute. f32 takes twice the memory.
-    #[arg(long, default_value = "bf16", value_name = "bf16|f32")]
-    pub engine_dtype: String,
+    /// The precision in which vLLM, PyTorch and llama.cpp compute. f32 takes twice the memory. Default: bf16, except that
+    /// PyTorch without vLLM takes f32 where it measures that to be much faster.
+    #[arg(long, value_name = "bf16|f32")]
+    pub engine_dtype: Option<String>,
     /// A further flag for `vllm serve`, such as --vllm-flag=--kv-cache-dtype=fp8. It may be repeated, and overrides
     /// the node's own flag of that name.
     #[arg(long, value_name = "FLAG", allow_hyphen_values = true)]

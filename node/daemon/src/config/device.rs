@@ -1,7 +1,7 @@
 //! The device of a node, for its record and for the engine.
 
-use crate::config::llama_cpp;
 use crate::config::settings::RunSettings;
+use crate::config::{llama_cpp, torch};
 use crate::guest::gpu_memory::GpuSensor;
 use crate::lifecycle::run::COMPUTE_NICE;
 use anyhow::{Context, anyhow};
@@ -12,7 +12,8 @@ use starling_compute::{Compute, TrainerOptions, WeightFormat};
 use starling_engine::device::{self, Probe, WatchedGpu};
 use starling_engine::{ComputeDevice, Device, DeviceChoice, DeviceError, InferenceOptions, LocalCompute, SharedBases};
 use starling_external::{
-    Driver, EngineChoice, ExternalCompute, ExternalOptions, VllmFlags, WatchedNvidiaGpu, pinned_gpus,
+    Driver, EngineChoice, ExternalCompute, ExternalOptions, TorchEngine, VllmFlags, WatchedNvidiaGpu, WithTorch,
+    pinned_gpus,
 };
 use starling_llama::WithLlama;
 use starling_machine::gpus::Hardware;
@@ -36,6 +37,7 @@ pub struct Engines {
     /// One for each GPU on which an engine computes.
     pub(crate) gpu_sensors: Vec<GpuSensor>,
     pub(crate) summary: EngineSummary,
+    pub(crate) torch: Option<Arc<TorchEngine>>,
 }
 
 impl std::fmt::Debug for Engines {
@@ -53,7 +55,7 @@ pub fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines
         Err(error) if llama_cpp::is_required(settings) => return Err(BadInput::wrap(anyhow!("--engine: {error}"))),
         found => found.inspect_err(|error| tracing::warn!("llama.cpp is installed, but stays unused: {error}")),
     };
-    let Engines { mut opened, compute: training, mut gpu_sensors, mut summary } =
+    let Engines { mut opened, compute: training, mut gpu_sensors, mut summary, torch } =
         start_training_engine(settings, directory)?;
     let has_vllm = summary.has_vllm;
     let would_take_vllm = !has_vllm
@@ -65,7 +67,7 @@ pub fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines
         if llama.is_ok() && would_take_vllm {
             advise(&opened);
         }
-        return Ok(Engines { opened, compute: training, gpu_sensors, summary });
+        return Ok(Engines { opened, compute: training, gpu_sensors, summary, torch });
     };
     if let Some(gpu) = gpu.as_ref().filter(|gpu| !opened.probe.record.name.contains(&gpu.name)) {
         let index = if let DeviceChoice::Vulkan(index) = settings.device { Some(index) } else { None };
@@ -80,7 +82,7 @@ pub fn start(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines
     opened.probe.record.numeric_class.clear();
     let compute = Arc::new(WithLlama::new(training, llama_cpp::preference(settings, has_vllm), options, gpu.as_ref()));
     summary.name += ", and llama.cpp";
-    Ok(Engines { opened, compute, gpu_sensors, summary })
+    Ok(Engines { opened, compute, gpu_sensors, summary, torch })
 }
 
 fn gpu_without_vllm(opened: &Opened) -> Option<GpuWithoutVllm> {
@@ -98,7 +100,45 @@ fn advise(opened: &Opened) {
     }
 }
 
-/// The built-in engine, or vLLM with PyTorch.
+/// The built-in engine, and PyTorch if there is a Python for it.
+fn start_without_vllm(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines> {
+    let found = match torch::find(settings, directory) {
+        Err(error) if torch::is_required(settings) => return Err(BadInput::wrap(anyhow!("--engine: {error}"))),
+        found => found,
+    };
+    let mut opened = open(settings)?;
+    let builtin = Arc::new(compute(settings, &opened));
+    let mut gpu_sensors = vec![match opened.device.tensors().is_cpu() {
+        true => GpuSensor::Builtin(opened.device.clone()),
+        false => GpuSensor::Unknown(opened.probe.record.name.clone()),
+    }];
+    let mut summary = EngineSummary { name: "the built-in engine".into(), ..EngineSummary::default() };
+    let Ok(Some(mut options)) = found else {
+        summary.without_torch = found.err().map(|why| why.to_string());
+        return Ok(Engines { opened, compute: builtin, gpu_sensors, summary, torch: None });
+    };
+    options.known_gpu =
+        options.known_gpu.or_else(|| (!opened.device.is_cpu()).then(|| opened.probe.record.name.clone()));
+    let (torch, flops_per_s) = (Arc::new(TorchEngine::new(options)), opened.probe.record.flops_per_s);
+    if torch.options.takes_all {
+        let (_, device) = torch.choose().map_err(|error| BadInput::wrap(anyhow!("--engine: {error}")))?;
+        summary.name = device.to_string();
+        opened.probe.record.numeric_class.clear();
+        if let Some(gpu) = &device.gpu {
+            let name = format!("{} {}", gpu.device, gpu.name);
+            opened.probe.record = DeviceRecord { name, memory_bytes: gpu.total_bytes, ..DeviceRecord::default() };
+            let nvidia = Driver::list().ok().and_then(|driver| driver.gpus.into_iter().find(|it| it.name == gpu.name));
+            let watched = nvidia.and_then(|gpu| WatchedNvidiaGpu::find(&gpu));
+            gpu_sensors = vec![watched.map_or(GpuSensor::Unknown(gpu.name.clone()), GpuSensor::Nvidia)];
+        }
+    } else {
+        summary.name += ", and PyTorch for other families";
+    }
+    let compute = Arc::new(WithTorch::new(builtin, torch.clone(), flops_per_s.unwrap_or_default()));
+    Ok(Engines { opened, compute, gpu_sensors, summary, torch: Some(torch) })
+}
+
+/// The engines that train: those of [`start_without_vllm`], or PyTorch beside vLLM.
 fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Result<Engines> {
     let choice = if settings.roles.contains(&Role::Server) { settings.engine_choice() } else { EngineChoice::Builtin };
     let selected = starling_external::select(choice, settings.engine_python.as_deref(), directory);
@@ -106,14 +146,7 @@ fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Re
         if settings.vllm_flags != VllmFlags::default() {
             tracing::warn!("--vllm-flag has no effect, as this node does not use vLLM");
         }
-        let opened = open(settings)?;
-        let compute = Arc::new(compute(settings, &opened));
-        let sensor = match opened.device.tensors().is_cpu() {
-            true => GpuSensor::Builtin(opened.device.clone()),
-            false => GpuSensor::Unknown(opened.probe.record.name.clone()),
-        };
-        let summary = EngineSummary { name: "the built-in engine".into(), ..EngineSummary::default() };
-        return Ok(Engines { opened, compute, gpu_sensors: vec![sensor], summary });
+        return start_without_vllm(settings, directory);
     };
     installation.gpus = settings.gpus.take(&installation.gpus).map_err(BadInput::wrap)?;
     installation.warnings.iter().for_each(|warning| tracing::warn!("{warning}"));
@@ -135,10 +168,10 @@ fn start_training_engine(settings: &RunSettings, directory: &Path) -> anyhow::Re
         name: "vLLM and PyTorch".into(),
         has_vllm: true,
         warnings: installation.warnings.clone(),
-        without_vllm: None,
+        ..EngineSummary::default()
     };
     let compute = ExternalCompute::new(options, installation, &mut opened.probe.record);
-    Ok(Engines { opened, compute: Arc::new(compute), gpu_sensors, summary })
+    Ok(Engines { opened, compute: Arc::new(compute), gpu_sensors, summary, torch: None })
 }
 
 /// Opens the device that `--device` names and measures it. A node that hosts no models computes nothing: it only names
@@ -152,8 +185,12 @@ pub fn open(settings: &RunSettings) -> anyhow::Result<Opened> {
         let probe = device::probe(&device)?;
         return Ok(Opened { device, trainer_free_bytes: probe.memory_free_bytes, probe });
     }
-    // llama.cpp takes all of its GPU.
-    let choice = if settings.engine == EngineChoice::LlamaCpp { DeviceChoice::Cpu } else { settings.device };
+    // These take all of their GPU.
+    let choice = if matches!(settings.engine, EngineChoice::LlamaCpp | EngineChoice::Torch) {
+        DeviceChoice::Cpu
+    } else {
+        settings.device
+    };
     let mut opened = choice.open_nicely(COMPUTE_NICE).map_err(|e| match e {
         DeviceError::NoCuda | DeviceError::Absent { .. } | DeviceError::Gpu(_) => {
             BadInput::wrap(anyhow!("--device: {e}"))

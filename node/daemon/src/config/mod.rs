@@ -12,3 +12,4 @@ pub mod refusal;
 pub mod retention;
 pub(crate) mod roles;
 pub mod settings;
+pub mod torch;

@@ -89,8 +89,10 @@ pub struct RunSettings {
     pub llama_cpp_lib: Option<PathBuf>,
     /// The format in which the models of `bring` are stored.
     pub quantize: Option<Quantization>,
-    /// The precision in which vLLM and PyTorch compute.
+    /// The precision in which vLLM, its trainer and llama.cpp compute.
     pub engine_dtype: WeightDtype,
+    /// `--engine-dtype`, without which PyTorch alone measures both.
+    pub named_engine_dtype: Option<WeightDtype>,
     pub vllm_flags: VllmFlags,
     /// How they divide GPUs and machines.
     pub gpus: GpuSettings,
@@ -165,16 +167,17 @@ impl RunSettings {
             http.keyless = crate::http::Keyless::Nobody;
         }
         let engine = args.engine.engine.parse().context("--engine")?;
-        let is_without_vllm = matches!(engine, EngineChoice::Builtin | EngineChoice::LlamaCpp);
-        if is_without_vllm && args.engine.engine_python.is_some() {
+        let named_engine_dtype =
+            args.engine.engine_dtype.as_deref().map(engine_dtype).transpose().context("--engine-dtype")?;
+        if matches!(engine, EngineChoice::Builtin | EngineChoice::LlamaCpp) && args.engine.engine_python.is_some() {
             bail!("--engine-python: not with --engine {engine}, which needs no Python");
         }
         let mut gpus = GpuSettings::new(&args.engine.gpus)?;
         let engine = if engine == EngineChoice::Auto && gpus.is_given() { EngineChoice::Vllm } else { engine };
-        if matches!(engine, EngineChoice::Builtin | EngineChoice::Vllm) && args.engine.llama_cpp_lib.is_some() {
+        if !matches!(engine, EngineChoice::Auto | EngineChoice::LlamaCpp) && args.engine.llama_cpp_lib.is_some() {
             bail!("--llama-cpp-lib: expected --engine auto or llama.cpp, got {engine}");
         }
-        if is_without_vllm && gpus.is_given() {
+        if engine != EngineChoice::Vllm && gpus.is_given() {
             bail!("--engine {engine}: expected one device, got options for several GPUs or machines, which need vLLM");
         }
         gpus.numbers = gpus.numbers.or_else(|| Some(vec![args.device.strip_prefix("cuda:")?.parse().ok()?]));
@@ -216,7 +219,8 @@ impl RunSettings {
             engine_python: args.engine.engine_python.clone(),
             llama_cpp_lib: args.engine.llama_cpp_lib.clone(),
             quantize: args.quantize,
-            engine_dtype: engine_dtype(&args.engine.engine_dtype).context("--engine-dtype")?,
+            engine_dtype: named_engine_dtype.unwrap_or(WeightDtype::Bf16),
+            named_engine_dtype,
             vllm_flags: VllmFlags::new(&args.engine.vllm_flag)?,
             threads: args.threads.unwrap_or(cores).clamp(1, 256),
             cache_bytes: args.cache_memory.as_deref().map(parse_bytes).transpose().context("--cache-memory")?,
@@ -371,7 +375,7 @@ mod tests {
         assert_eq!(settings(&[]).unwrap().engine_dtype, WeightDtype::Bf16);
         assert_eq!(settings(&["--engine-dtype", "f32"]).unwrap().engine_dtype, WeightDtype::F32);
         for (bad, message) in [
-            (&["--engine", "sglang"][..], "--engine: expected auto, builtin, vllm or llama.cpp, got \"sglang\""),
+            (&["--engine", "sglang"][..], "--engine: expected auto, builtin, torch, vllm or llama.cpp, got \"sglang\""),
             (&["--engine-dtype", "f16"], "--engine-dtype: expected bf16 or f32, got \"f16\""),
             (&["--engine", "builtin", "--engine-python", "python"], "--engine-python: not with --engine builtin"),
             (&["--engine", "builtin", "--gpus", "0-1"], "--engine builtin: expected one device"),

@@ -154,7 +154,7 @@ async fn start(
     // Only this process has the store open, so no running agent uses this folder.
     starling_agents::remove_leftovers(&data.path().join("scratch"));
     let (wanted, engine_directory) = (settings.clone(), data.engine());
-    let Engines { opened: device, compute, gpu_sensors, summary } =
+    let Engines { opened: device, compute, gpu_sensors, summary, torch } =
         tokio::task::spawn_blocking(move || device::start(&wanted, &engine_directory)).await??;
     tracing::info!("computes on {}", describe_device(&device.probe.record));
     let token = data.admin_token()?;
@@ -256,6 +256,7 @@ async fn start(
         data: data.clone(),
         secrets: Arc::new(settings.secrets.clone()),
         engine: Arc::new(summary),
+        torch,
         job_progress: Arc::default(),
         advantages: Arc::default(),
         submissions: Arc::default(),

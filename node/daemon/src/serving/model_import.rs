@@ -77,8 +77,8 @@ impl NewModel {
         core.creating_server(None).map_err(ImportError::failed)?;
         let len_bytes = import.len_bytes().map_err(|e| ImportError::refused(path, e))?;
         let small_files = import.small_files();
-        let is_served = import.config().is_ok() || core.hosting().capabilities().takes_other_architectures;
-        if let Some(config) = small_files.get("config.json").filter(|_| is_served && core.has(Role::Server)) {
+        let is_served = crate::submission::capacity::must_serve(core, model, import.config().is_ok());
+        if let Some(config) = small_files.get("config.json").filter(|_| is_served) {
             let fits = core.hosting().check_fit(model, config, len_bytes).context("this server cannot serve the model");
             fits.map_err(|e| ImportError::refused(path, e))?;
         }
@@ -187,7 +187,7 @@ fn inspect(path: &Path, has_other_engine: bool, quantize: Option<Quantization>) 
         Err(_) if has_other_engine => checked?,
         Err(unknown) => {
             checked.with_context(|| format!("model_type {:?}", unknown.model_type))?;
-            tracing::warn!(path = %path.display(), "the model is stored, and only servers with --engine vllm serve and train it: {unknown}");
+            tracing::warn!(path = %path.display(), "the model is stored, and only servers with PyTorch serve and train it: {unknown}");
         }
     }
     Ok(import)

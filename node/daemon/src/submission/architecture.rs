@@ -1,8 +1,9 @@
 //! Which engines can train a job's model, and what its owner should know about them.
 
+use crate::config::torch;
 use crate::error::AdminError;
+use crate::node::Node;
 use starling_checkpoint::{LlamaConfig, ModelShape};
-use starling_core::NodeCore;
 use starling_protocol::ModelName;
 use starling_protocol::job::JobSpec;
 use starling_protocol::record::NodeRecord;
@@ -10,7 +11,7 @@ use starling_protocol::record::NodeRecord;
 pub(super) enum Architecture {
     /// Every engine knows it.
     Builtin(LlamaConfig),
-    /// Only vLLM and PyTorch may know it.
+    /// Only PyTorch and vLLM may know it.
     External(ModelShape),
 }
 
@@ -34,15 +35,18 @@ impl Architecture {
         matches!(self, Self::External(shape) if shape.is_hybrid)
     }
 
-    pub(super) fn warnings(&self, core: &NodeCore, spec: &JobSpec) -> Vec<String> {
+    pub(super) fn warnings(&self, node: &Node, spec: &JobSpec) -> Vec<String> {
+        let core = &node.core;
         let serves = |record: &NodeRecord| record.models.iter().any(|it| it.model == spec.model && it.is_external());
         let (own, has_external) = (core.hosting().capabilities(), core.membership().live_records().iter().any(serves));
         let mut warnings = Vec::new();
         if let Self::External(shape) = self {
             let kind = &shape.model_type;
             warnings.extend((!has_external && !own.takes_other_architectures).then(|| {
+                let remedy = node.engine.without_torch.as_deref().unwrap_or(torch::ADVICE);
                 format!(
-                    "the built-in engine cannot train this {kind} model: the job waits for a server with --engine vllm"
+                    "the built-in engine cannot train this {kind} model: the job waits for a server with PyTorch. To train \
+                     it here, stop the node first: {remedy}"
                 )
             }));
             warnings.extend(shape.has_experts.then(|| {

@@ -2,14 +2,16 @@
 
 use super::CONFIG_WITHIN;
 use super::job_models::{JobModel, is_known};
+use crate::error::AdminError;
 use crate::node::Node;
 use crate::serving::model_files;
 use serde_json::{Map, Value, json};
-use starling_api::types::fit::{Fit, Fix, MemoryShortage};
+use starling_api::types::fit::{Fit, Fix, MemoryShortage, TorchChoice};
 use starling_api::types::jobs::{Job, Submission};
 use starling_api::units::show_bytes;
 use starling_compute::ComputeError;
 use starling_compute::memory::{Remedy, usual_lora};
+use starling_core::runtime::blocking;
 use starling_core::{NodeCore, Recency};
 use starling_protocol::ModelName;
 use starling_protocol::checkpoint::PERIODIC_MAX;
@@ -23,20 +25,40 @@ use tokio::time::{sleep, timeout};
 const JUDGED_WITHIN: Duration = Duration::from_secs(4);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
-/// Whether this node can train a job whose weights it may not have yet.
-pub(super) async fn fit(node: &Node, s: &Submission) -> Fit {
+/// Whether this node can train a job whose weights it may not have yet, and how PyTorch would.
+pub(super) async fn fit(node: &Node, s: &Submission) -> Result<(Fit, Option<TorchChoice>), AdminError> {
     let (core, model) = (&node.core, &s.spec.model);
     let stage = if s.spec.steps > 0 { Some(&s.spec) } else { s.warm_start.as_ref().map(|stage| &stage.spec) };
-    let Some(stage) = stage.filter(|_| core.has(Role::Server)) else { return Fit::Unknown };
+    let Some(stage) = stage.filter(|_| core.has(Role::Server)) else { return Ok((Fit::Unknown, None)) };
     let size = match is_known(core, model) {
         true => stored_size(core, model).await,
         false => JobModel::trained(s).future_size(node).await,
     };
-    match size.and_then(|size| judge(core, &size, &stage.trainer_spec())) {
+    let Some(size) = size else { return Ok((Fit::Unknown, None)) };
+    let torch = choose_torch(node, &size.0).await?;
+    let fit = match judge(core, &size, &stage.trainer_spec()) {
         None => Fit::Unknown,
         Some(Ok(())) => Fit::Fits,
         Some(Err(shortage)) => Fit::TooLarge { shortage, other_servers: other_servers(core, model).len() },
-    }
+    };
+    Ok((fit, torch))
+}
+
+/// Has PyTorch choose its device if it takes this model, since its plans depend on that.
+pub(super) async fn choose_torch(node: &Node, config: &[u8]) -> Result<Option<TorchChoice>, AdminError> {
+    let Some(torch) = node.torch.clone().filter(|torch| torch.takes(config)) else { return Ok(None) };
+    let choose = move || {
+        let (_, device) = torch.choose()?;
+        let text = format!("the model samples and trains with {device}, as {}", torch.reason());
+        Ok::<_, ComputeError>(TorchChoice { text, warning: device.warning.clone() })
+    };
+    blocking(choose).await.map_err(AdminError::failed)?.map(Some).map_err(AdminError::failed)
+}
+
+/// Whether a model is refused if this node cannot serve it. Another server may have an engine for other families.
+pub(crate) fn must_serve(core: &NodeCore, model: &ModelName, is_builtin: bool) -> bool {
+    let is_only = || core.hosting().capabilities().takes_other_architectures && other_servers(core, model).is_empty();
+    core.has(Role::Server) && (is_builtin || is_only())
 }
 
 /// What keeps every present server from starting an open job. Other servers only judge the running job.

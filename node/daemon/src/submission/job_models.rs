@@ -1,7 +1,7 @@
 //! The models of a submission: what can be known of them before their weights are read, and their creation.
 
 use super::architecture::Architecture;
-use super::{Remarks, with_leader};
+use super::{Remarks, capacity, with_leader};
 use crate::error::AdminError;
 use crate::nearest::nearest;
 use crate::node::Node;
@@ -18,7 +18,6 @@ use starling_core::runtime::blocking;
 use starling_protocol::ModelName;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
-use starling_protocol::record::Role;
 use starling_protocol::run::Start;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -299,7 +298,8 @@ impl<'a> JobModel<'a> {
         }
         let config = &config;
         let is_builtin = matches!(Architecture::of(self.name, config)?, Architecture::Builtin(_));
-        if core.has(Role::Server) && (is_builtin || core.hosting().capabilities().takes_other_architectures) {
+        if capacity::must_serve(core, self.name, is_builtin) {
+            capacity::choose_torch(node, config).await?;
             let fits = core.hosting().check_fit(self.name, config, len_bytes);
             fits.map_err(|e| refused(format!("this server cannot serve the model: {e}")))?;
         }

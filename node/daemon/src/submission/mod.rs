@@ -92,7 +92,8 @@ pub(crate) async fn check_job(node: &Node, s: &mut Submission) -> Result<JobChec
     for model in std::iter::once(JobModel::trained(s)).chain(JobModel::teacher(s)) {
         imports_again |= model.imports_again(node).await?;
     }
-    Ok(JobChecked { model: s.spec.model.clone(), warnings, fit: capacity::fit(node, s).await, imports_again })
+    let (fit, torch) = capacity::fit(node, s).await?;
+    Ok(JobChecked { model: s.spec.model.clone(), warnings, fit, torch, imports_again })
 }
 
 /// Refuses what can be refused without the models' weights and the job's tasks. Returns warnings about the teacher.
@@ -175,7 +176,7 @@ async fn submit(node: &Node, mut s: Submission, job: Option<JobId>) -> Result<Su
         Plan::New(choice) => Box::pin(choice.fill_in(node, &mut s, &mut remarks)).await?,
         Plan::Resume(_) => false,
     };
-    Box::pin(fill_in_settings(core, &mut s, &mut remarks)).await?;
+    Box::pin(fill_in_settings(node, &mut s, &mut remarks)).await?;
     Box::pin(start::choose_teacher(node, &mut s, &mut remarks)).await?;
 
     // Two scripts must not both find a model idle.
@@ -197,14 +198,14 @@ async fn submit(node: &Node, mut s: Submission, job: Option<JobId>) -> Result<Su
 }
 
 /// Fills in what the job has left to the node. Its model exists, and its sets are in this node's store as they will train.
-async fn fill_in_settings(core: &NodeCore, s: &mut Submission, remarks: &mut Remarks) -> Result<(), AdminError> {
-    let Remarks { notes, warnings } = remarks;
+async fn fill_in_settings(node: &Node, s: &mut Submission, remarks: &mut Remarks) -> Result<(), AdminError> {
+    let (core, Remarks { notes, warnings }) = (&node.core, remarks);
     let (model, start) = (s.spec.model.clone(), start::first_spec(s).start.clone());
     if let Some(stage) = &mut s.warm_start {
         let chosen = (stage.chooses_learning_rate, s.chooses_lora_targets);
-        prepare(core, &mut stage.spec, start.as_deref(), chosen, warnings).await?;
+        prepare(node, &mut stage.spec, start.as_deref(), chosen, warnings).await?;
     }
-    prepare(core, &mut s.spec, start.as_deref(), (s.chooses_learning_rate, s.chooses_lora_targets), warnings).await?;
+    prepare(node, &mut s.spec, start.as_deref(), (s.chooses_learning_rate, s.chooses_lora_targets), warnings).await?;
     if !s.spec.evaluate.is_some() && s.spec.tasks.iter().any(|set| set.heldout.is_some()) {
         warnings.push("heldout: these tasks are not used, as `evaluate` asks for no evaluation".into());
     }
@@ -285,13 +286,13 @@ fn has_pool(core: &NodeCore, model: &ModelName) -> bool {
 
 /// Makes the job's sets durable on two nodes, and fills in the settings that depend on its model.
 async fn prepare(
-    core: &NodeCore,
+    node: &Node,
     spec: &mut JobSpec,
     start: Option<&Start>,
     (chooses_learning_rate, chooses_lora_targets): (bool, bool),
     warnings: &mut Vec<String>,
 ) -> Result<(), AdminError> {
-    let model = spec.model.clone();
+    let (core, model) = (&node.core, spec.model.clone());
     warnings.extend(spec.trainer.algorithm.loss_formula().and_then(LossFormula::warning));
     warnings.extend(spec.advantage_formulas().filter_map(|(_, formula)| formula.warning()));
     let manifests = task_sets::take(core, spec).await?;
@@ -318,7 +319,7 @@ async fn prepare(
     if let (Some(lora), true, Architecture::Builtin(_)) = (&mut spec.trainer.lora, is_all_linear, &architecture) {
         lora.targets = LoraTarget::ALL.to_vec();
     }
-    for warning in architecture.warnings(core, spec) {
+    for warning in architecture.warnings(node, spec) {
         if !warnings.contains(&warning) {
             warnings.push(warning);
         }

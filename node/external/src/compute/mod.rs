@@ -1,17 +1,22 @@
-//! The node's computation on external engines: vLLM samples and PyTorch trains.
+//! The node's computation on external engines: vLLM samples and PyTorch trains. In `with_torch`, PyTorch does both.
 
 mod bad_batch;
 mod card;
 mod residents;
 mod routing;
 mod sampler;
+mod torch_engine;
 mod trainer;
 mod turns;
+mod with_torch;
+
+pub use torch_engine::{TorchEngine, TorchOptions};
+pub use with_torch::WithTorch;
 
 use crate::plan::USUAL_LORA_RANK;
 use crate::{
     BaseInput, BasePlan, Devices, Installation, Parallelism, Placement, Plan, PlanInput, SampleLimit, SamplerMemory,
-    SamplerOptions, VllmFlags, check_architecture, check_config, usual_trainer,
+    SamplerOptions, VllmFlags, check_architecture, check_config, check_gpus, usual_trainer,
 };
 use card::{Booking, Member, PlannedBase};
 use parking_lot::Mutex;
@@ -61,8 +66,10 @@ pub struct ExternalCompute {
     setbacks: Mutex<BTreeMap<Option<ModelName>, Arc<Setbacks>>>,
 }
 
-fn external(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
-    ComputeError::External(Box::new(cause))
+/// A rating of training: a token takes six operations for each parameter, and a CPU reaches half of its peak.
+fn tokens_per_s(model: ModelSize<'_>, gpu_flops_per_s: Option<u64>, cpu_flops_per_s: u64) -> u32 {
+    let parameters = ModelShape::from_json(model.config).map_or(1, |shape| shape.parameters.max(1));
+    u32::try_from(gpu_flops_per_s.unwrap_or(cpu_flops_per_s / 2) / 6 / parameters).unwrap_or(u32::MAX).max(1)
 }
 
 fn max_lora_rank(highest: Option<u32>) -> u32 {
@@ -100,9 +107,10 @@ impl ExternalCompute {
         trainer: Option<&TrainerSpec>,
         may_train: bool,
     ) -> Result<Result<Plan, Shortage>, ComputeError> {
-        check_architecture(size.config, &self.installation.architectures).map_err(external)?;
-        let shape = &check_config(size.config).map_err(external)?;
-        self.options.parallelism.check_model(shape).map_err(external)?;
+        check_architecture(size.config, &self.installation.architectures).map_err(ComputeError::external)?;
+        let shape = &check_config(size.config).map_err(ComputeError::external)?;
+        check_gpus(size.config, &self.installation.gpus, self.options.dtype).map_err(ComputeError::external)?;
+        self.options.parallelism.check_model(shape).map_err(ComputeError::external)?;
         Ok(Plan::new(PlanInput { trainer, ..self.input(shape, size, may_train) }))
     }
 
@@ -261,10 +269,7 @@ impl Compute for ExternalCompute {
             model: start.model.clone(),
             plan,
             config: TrainerConfig { seed: start.seed, ..self.options.trainer.with(spec) },
-            files: std::mem::take(&mut start.processor_files)
-                .into_iter()
-                .chain([("config.json".to_owned(), config.to_vec())])
-                .collect(),
+            files: trainer::files(&mut start, config),
             setbacks: self.setbacks.lock().entry(start.model.clone()).or_default().clone(),
             residents: self.residents.clone(),
         };
@@ -295,8 +300,7 @@ impl Compute for ExternalCompute {
     fn reserve(&self, needs: &[ModelNeed]) {
         let bases = self.plan_together(needs).unwrap_or_default();
         self.residents.card.lock().replace(bases);
-        let is_planned = |model: &Option<ModelName>| needs.iter().any(|need| need.outlook.model == *model);
-        self.setbacks.lock().retain(|model, setbacks| is_planned(model) || Arc::strong_count(setbacks) > 1);
+        trainer::forget_unplanned(&mut self.setbacks.lock(), needs);
     }
 
     fn capabilities(&self) -> Capabilities {
@@ -311,12 +315,9 @@ impl Compute for ExternalCompute {
 
     fn rating(&self, model: ModelSize<'_>) -> Option<u32> {
         let of_gpus = self.installation.gpus.iter().map(|gpu| gpu.total_bytes * FLOPS_PER_GPU_BYTE).max();
-        let parameters = ModelShape::from_json(model.config).map_or(1, |shape| shape.parameters.max(1));
         // The job is not known, and hardly changes which GPUs train.
         let plan = self.plan(model, Some(&usual_trainer())).ok().and_then(Result::ok);
         let ranks = plan.map_or(1, |plan| plan.ranks().max(1)) as u64;
-        // A token takes six operations for each parameter, and a CPU reaches half of its peak.
-        let tokens_per_s = of_gpus.map_or(self.cpu_flops_per_s / 2, |one| one * ranks) / 6 / parameters;
-        Some(u32::try_from(tokens_per_s).unwrap_or(u32::MAX).max(1))
+        Some(tokens_per_s(model, of_gpus.map(|one| one * ranks), self.cpu_flops_per_s))
     }
 }

@@ -1,7 +1,6 @@
 //! The replicas of vLLM for one base, and a model on them as one of the node's engines. If one fails, all are restarted.
 
 use super::card::{Booking, Member};
-use super::external;
 use super::routing::Router;
 use super::turns::Sleeper;
 use crate::{ModelDir, Python, SamplerError, SamplerOptions, SamplerWeights, VllmProcess, VllmSampler};
@@ -103,9 +102,9 @@ impl Sampler {
         member: Arc<Member>,
     ) -> Result<Self, ComputeError> {
         let python = replicas[0].python.clone();
-        let base = ModelDir::create(&python, files, &weights.base.files).map_err(external)?;
+        let base = ModelDir::create(&python, files, &weights.base.files).map_err(ComputeError::external)?;
         let first = SamplerWeights { base: base.clone(), adapters: weights.adapters.clone() };
-        let replicas = start_fitting(replicas, &first, version).map_err(external)?;
+        let replicas = start_fitting(replicas, &first, version).map_err(ComputeError::external)?;
         tracing::info!("vLLM serves contexts of up to {} tokens", replicas[0].context_len());
         let base = Mutex::new((weights.base.files_hash, base));
         let processes = replicas.iter().map(|vllm| vllm.process().clone()).collect();
@@ -126,7 +125,7 @@ impl Sampler {
         }
         let first = SamplerWeights { base, adapters: weights.adapters.clone() };
         let added = for_all(&shared.processes, |process| process.add(&first, version.0));
-        let replicas = added.into_iter().collect::<Result<_, _>>().map_err(external)?;
+        let replicas = added.into_iter().collect::<Result<_, _>>().map_err(ComputeError::external)?;
         Ok(Self { shared, member, replicas, router: Router::new() })
     }
 
@@ -159,14 +158,13 @@ impl Engine for Sampler {
         let (mut served, hash) = (self.shared.base.lock(), weights.base.files_hash);
         let base = match served.0 == hash {
             true => served.1.clone(),
-            false => {
-                ModelDir::create(&self.shared.python, &self.shared.files, &weights.base.files).map_err(external)?
-            }
+            false => ModelDir::create(&self.shared.python, &self.shared.files, &weights.base.files)
+                .map_err(ComputeError::external)?,
         };
         let next = SamplerWeights { base, adapters: weights.adapters.clone() };
         for_all(&self.replicas, |vllm| vllm.swap_weights(&next, version.0))
             .into_iter()
-            .try_for_each(|done| done.map_err(external))?;
+            .try_for_each(|done| done.map_err(ComputeError::external))?;
         *served = (hash, next.base);
         Ok(())
     }

@@ -1,20 +1,20 @@
 //! PyTorch as the trainer of a job.
 
 use super::bad_batch::BadBatch;
-use super::external;
 use super::residents::{ResidentTrainer, Residents};
 use crate::torch::SmallerPasses;
 use crate::{ModelDir, Placement, Plan, Python, RemoteRanks, SampleLimit, TorchStart, TorchTrainer};
 use parking_lot::Mutex;
 use starling_compute::train::shared::{GradientSum, SharedWork};
 use starling_compute::{
-    BlockingTrainer, ComputeError, Saved, SmallFiles, StepInput, Stepped, TrainError, TrainerConfig, TrainerStart,
-    WeightFiles,
+    BlockingTrainer, ComputeError, ModelNeed, Saved, SmallFiles, StepInput, Stepped, TrainError, TrainerConfig,
+    TrainerStart, WeightFiles,
 };
 use starling_protocol::ModelName;
 use starling_protocol::files::FileSink;
 use starling_protocol::job::WeightDtype;
 use starling_protocol::shared_step::Ability;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::Instant;
@@ -48,7 +48,21 @@ pub(super) struct Trainer {
     residents: Arc<Residents>,
 }
 
-fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
+/// Keeps only what the planned models and the running trainers need.
+pub(super) fn forget_unplanned(setbacks: &mut BTreeMap<Option<ModelName>, Arc<Setbacks>>, needs: &[ModelNeed]) {
+    let is_planned = |model: &Option<ModelName>| needs.iter().any(|need| need.outlook.model == *model);
+    setbacks.retain(|model, setbacks| is_planned(model) || Arc::strong_count(setbacks) > 1);
+}
+
+/// [`Setup::files`].
+pub(super) fn files(start: &mut TrainerStart, config: &[u8]) -> SmallFiles {
+    std::mem::take(&mut start.processor_files)
+        .into_iter()
+        .chain([("config.json".to_owned(), config.to_vec())])
+        .collect()
+}
+
+pub(super) fn lost(cause: impl std::error::Error + Send + Sync + 'static) -> ComputeError {
     ComputeError::TrainerLost(Box::new(cause))
 }
 
@@ -75,8 +89,8 @@ impl Setup {
             if plan.trainer != first_plan.trainer {
                 return Err(ComputeError::TrainerLost(super::residents::MOVED.into()));
             }
-            // On a GPU the trainer measures what is left.
-            let planned = placement.devices.is_cpu().then_some(plan.activation_bytes);
+            // Beside vLLM on a GPU, the trainer measures what is left.
+            let planned = placement.devices.gpus().is_empty().then_some(plan.activation_bytes);
             config.activation_bytes = config.activation_bytes.into_iter().chain(planned).min();
             let start = TorchStart {
                 offload_bytes: plan.offload_bytes,
@@ -119,7 +133,7 @@ impl Trainer {
                     *torch = Err(cause.to_string());
                     Err(lost(cause))
                 }
-                done => done.map_err(external),
+                done => done.map_err(ComputeError::external),
             }
         };
         match computes {

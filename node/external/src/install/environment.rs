@@ -11,7 +11,7 @@ use std::process::Command;
 use std::time::Duration;
 
 /// It takes a tenth of a second, unless the disk is slow.
-const DESCRIBES_WITHIN: Duration = Duration::from_secs(60);
+pub(super) const DESCRIBES_WITHIN: Duration = Duration::from_secs(60);
 
 /// A Python that has all packages of the engines.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -38,29 +38,38 @@ pub struct Versions {
 
 /// The output of `describe.py`.
 #[derive(Deserialize)]
-struct Description {
-    versions: BTreeMap<String, String>,
+pub(super) struct Description {
+    pub(super) versions: BTreeMap<String, String>,
     cuda: Option<CudaVersion>,
     can_compile: bool,
     #[serde(default)]
-    architectures: Vec<String>,
+    pub(super) architectures: Vec<String>,
 }
 
-impl Environment {
-    /// Blocks.
-    pub(super) fn inspect(program: &Path) -> Result<Self, SetupError> {
+impl Description {
+    /// With the absolute path of `program`. Blocks.
+    pub(super) fn of(program: &Path, limit: Duration) -> Result<(PathBuf, Self), SetupError> {
         // Not `canonicalize`: a virtual environment's Python is a link to one without its packages.
         let program = std::path::absolute(program).unwrap_or_else(|_| program.to_owned());
         let mut command = Command::new(&program);
         // The engines see neither PYTHONPATH nor the user's own packages.
         command.args(["-I", "-c", include_str!("describe.py")]).args(pins().iter().map(|(name, _)| name));
         let mut description = None::<Description>;
-        let ran = run(command, DESCRIBES_WITHIN, |line| {
+        let ran = run(command, limit, |line| {
             description = serde_json::from_str(line).ok().or(description.take());
         });
-        let Description { mut versions, cuda, can_compile, architectures } = ran
-            .and_then(|()| description.ok_or_else(|| "it does not run Python code".into()))
-            .map_err(|why| SetupError::NotPython { program: program.clone(), why })?;
+        match ran.and_then(|()| description.ok_or_else(|| "it does not run Python code".into())) {
+            Ok(description) => Ok((program, description)),
+            Err(why) => Err(SetupError::NotPython { program, why }),
+        }
+    }
+}
+
+impl Environment {
+    /// Blocks.
+    pub(super) fn inspect(program: &Path) -> Result<Self, SetupError> {
+        let (program, Description { mut versions, cuda, can_compile, architectures }) =
+            Description::of(program, DESCRIBES_WITHIN)?;
         let missing: Vec<_> =
             pins().into_iter().filter(|(name, _)| *name != OPTIONAL && !versions.contains_key(*name)).collect();
         if !missing.is_empty() {

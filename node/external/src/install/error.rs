@@ -10,7 +10,7 @@ use std::path::PathBuf;
 pub enum SetupError {
     #[error(transparent)]
     Absent(#[from] starling_machine::Absent),
-    #[error("expected auto, builtin, vllm or llama.cpp, got {0:?}")]
+    #[error("expected auto, builtin, torch, vllm or llama.cpp, got {0:?}")]
     UnknownEngine(String),
     #[error("vLLM is not installed in {0}; run `starling engine install`, or name your own with --engine-python")]
     NotInstalled(PathBuf),
@@ -22,6 +22,12 @@ pub enum SetupError {
         super::requirements(.missing).join(" ")
     )]
     MissingPackages { program: PathBuf, missing: Vec<(&'static str, &'static str)> },
+    #[error(
+        "{program} has {found}; run `{program} -m pip install {wanted}`, without --user, whose packages engines do not see"
+    )]
+    UnfitPackages { program: PathBuf, found: String, wanted: String },
+    #[error("expected a Python with PyTorch, got none; name one with --engine-python")]
+    NoTorchPython,
     #[error("this PyTorch was built without CUDA")]
     TorchWithoutCuda,
     #[error(transparent)]

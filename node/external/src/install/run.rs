@@ -13,7 +13,7 @@ const LINE_LEN_BYTES_MAX: u64 = 64 << 10;
 
 /// Runs `command`, and gives `on_line` each line of its output. The program and its children end with this process,
 /// or when they are silent for `silence_max`. The error says how it ended, with its last lines.
-pub(super) fn run(mut command: Command, silence_max: Duration, mut on_line: impl FnMut(&str)) -> Result<(), String> {
+pub(crate) fn run(mut command: Command, silence_max: Duration, mut on_line: impl FnMut(&str)) -> Result<(), String> {
     let not_started = |e: io::Error| format!("it cannot be started: {e}");
     let (output, writer) = io::pipe().map_err(not_started)?;
     command.stdin(Stdio::null()).stdout(writer.try_clone().map_err(not_started)?).stderr(writer);

@@ -1,5 +1,6 @@
 //! The choice between the built-in engine and vLLM.
 
+use super::environment::{DESCRIBES_WITHIN, Description};
 use super::{Environment, SetupError, Versions, installed_python, is_installed};
 use crate::{CudaError, CudaVersion, Driver, Gpu, Python, WHEEL_CUDA};
 use std::fmt;
@@ -13,10 +14,13 @@ const COMPUTE_CAPABILITY_BF16: (u16, u16) = (8, 0);
 /// `--engine`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum EngineChoice {
-    /// vLLM if the operator names a Python, or if it is installed and has a GPU.
+    /// vLLM if the operator names a Python that has it, or if it is installed and has a GPU. Otherwise the built-in
+    /// engine for its families, and PyTorch for the others if there is a Python with it.
     #[default]
     Auto,
     Builtin,
+    /// PyTorch for inference and for training.
+    Torch,
     /// vLLM for inference, and PyTorch for training.
     Vllm,
     /// llama.cpp for inference, and the built-in engine on the CPU for training.
@@ -67,7 +71,7 @@ pub(super) fn select_with(
     driver: impl FnOnce() -> Result<Driver, CudaError>,
 ) -> Result<Option<Installation>, SetupError> {
     let is_required = choice.requires_vllm(python);
-    if !is_required && (choice != EngineChoice::Auto || !is_installed(directory)) {
+    if !is_required && (choice != EngineChoice::Auto || python.is_some() || !is_installed(directory)) {
         return Ok(None);
     }
     let driver = driver();
@@ -91,10 +95,12 @@ pub(super) fn select_with(
 }
 
 impl EngineChoice {
-    /// Whether a node refuses to start without vLLM, where `python` is `--engine-python`.
+    /// Whether a node refuses to start without vLLM, where `python` is `--engine-python`. Blocks.
     #[must_use]
     pub fn requires_vllm(self, python: Option<&Path>) -> bool {
-        self == Self::Vllm || self == Self::Auto && python.is_some()
+        let has_vllm =
+            |python| Description::of(python, DESCRIBES_WITHIN).is_ok_and(|(_, it)| it.versions.contains_key("vllm"));
+        self == Self::Vllm || self == Self::Auto && python.is_some_and(has_vllm)
     }
 }
 
@@ -125,7 +131,7 @@ impl Survey {
             Err(error) => return Err(error),
         };
         for gpu in gpus.iter().filter(|gpu| gpu.compute_capability < COMPUTE_CAPABILITY_BF16) {
-            warnings.push(format!("{gpu} has no bf16, so vLLM samples in f16, and PyTorch emulates bf16 slowly; Gemma needs --engine-dtype f32"));
+            warnings.push(format!("{gpu} has no bf16, so vLLM samples in f16, and PyTorch emulates bf16 slowly; Gemma needs --engine torch"));
         }
         if driver.as_ref().is_ok_and(|driver| driver.cuda < WHEEL_CUDA)
             && gpus.iter().any(|gpu| gpu.compute_capability.0 > 8)
@@ -168,7 +174,7 @@ impl FromStr for EngineChoice {
     type Err = SetupError;
 
     fn from_str(text: &str) -> Result<Self, SetupError> {
-        let named = [Self::Auto, Self::Builtin, Self::Vllm, Self::LlamaCpp]
+        let named = [Self::Auto, Self::Builtin, Self::Torch, Self::Vllm, Self::LlamaCpp]
             .into_iter()
             .find(|choice| choice.to_string() == text);
         named.ok_or_else(|| SetupError::UnknownEngine(text.to_owned()))
@@ -180,6 +186,7 @@ impl fmt::Display for EngineChoice {
         f.write_str(match self {
             Self::Auto => "auto",
             Self::Builtin => "builtin",
+            Self::Torch => "torch",
             Self::Vllm => "vllm",
             Self::LlamaCpp => "llama.cpp",
         })

@@ -163,7 +163,9 @@ fn missing_packages_are_errors_and_untested_versions_are_warnings() {
     });
     let warnings = survey(driver(12, &[(7, 5)])).unwrap().warnings;
     assert_eq!(warnings.len(), 3, "{warnings:?}");
-    for (warning, part) in warnings.iter().zip(["vllm 0.32.0 (expected 0.", "--engine-dtype f32", "python3-dev"]) {
+    for (warning, part) in
+        warnings.iter().zip(["vllm 0.32.0 (expected 0.", "Gemma needs --engine torch", "python3-dev"])
+    {
         assert!(warning.contains(part), "{warning}");
     }
     machine.describe(|description| drop(description["versions"].as_object_mut().unwrap().remove("peft")));

@@ -134,7 +134,7 @@ pub(super) enum Reply<T> {
 pub(super) struct Loaded {
     /// PyTorch's, without the patch number.
     pub(super) version: String,
-    /// `cpu`, `cuda` or `rocm`.
+    /// Such as `cpu`, `cuda`, `rocm` or `mps`.
     pub(super) device: String,
     pub(super) parameters: u64,
     /// The trained tensors in the order of their indexes. With adapters, the matrices that have one: the factors of

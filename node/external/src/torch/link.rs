@@ -1,8 +1,9 @@
-//! The process of the worker's rank 0, and the socket to it. No wait is endless, and the flag to stop ends each one.
+//! The process of the sampler or of the trainer's rank 0, and the channel to it. No wait is endless, and the flag to stop ends each one.
 
-use super::calls::{Call, Reply};
+use super::calls::Reply;
 use super::sources::Sources;
-use crate::{Placement, Process, Python, RemoteRanks};
+use crate::{Placement, Process, Python};
+use serde::Serialize;
 use serde::de::DeserializeOwned;
 use starling_compute::TrainError;
 use starling_machine::child::Channel;
@@ -54,19 +55,13 @@ impl Link {
     pub(super) fn start(
         python: &Python,
         placement: &Placement,
-        remote: Option<RemoteRanks>,
+        arguments: &[String],
         stop: Arc<AtomicBool>,
     ) -> Result<Self, TrainError> {
         let start = || {
             let sources = Sources::write(python)?;
             let mut command = sources.command(python, placement);
-            if let Some(RemoteRanks { listen, count, wait }) = remote {
-                command.args([
-                    format!("--listen={listen}"),
-                    format!("--remote-ranks={count}"),
-                    format!("--wait-seconds={}", wait.as_secs_f64()),
-                ]);
-            }
+            command.args(arguments);
             Ok(Self { sources: Some(sources), ..Self::spawn(command, stop)? })
         };
         let program = python.program().display();
@@ -74,9 +69,9 @@ impl Link {
     }
 
     fn spawn(mut command: Command, stop: Arc<AtomicBool>) -> io::Result<Self> {
-        // The worker replies on its standard input, which is a socket. Its output goes to the log.
+        // The worker prints to its standard error, which goes to the log.
         let socket = Channel::attach(&mut command, POLL, POLL)?;
-        let process = Process::spawn("pytorch", command)?;
+        let process = Process::spawn_with_output("pytorch", command)?;
         Ok(Self { process, socket, stop, patience: Duration::ZERO, lost: None, sources: None })
     }
 
@@ -160,7 +155,7 @@ impl Link {
     /// Begins a call. [`Link::send`] must follow with `payload_bytes` in all, and then [`Link::reply`].
     pub(super) fn begin(
         &mut self,
-        call: &Call<'_>,
+        call: &impl Serialize,
         payload_bytes: usize,
         patience: Duration,
     ) -> Result<(), TrainError> {
@@ -175,7 +170,7 @@ impl Link {
         self.pump(bytes.len(), |socket, done| socket.write(&bytes[done..]))
     }
 
-    fn receive(&mut self, bytes: &mut [u8]) -> Result<(), TrainError> {
+    pub(super) fn receive(&mut self, bytes: &mut [u8]) -> Result<(), TrainError> {
         self.pump(bytes.len(), |socket, done| socket.read(&mut bytes[done..]))
     }
 
@@ -203,7 +198,7 @@ impl Link {
     /// A call with `payload`, whose reply has no payload.
     pub(super) fn call<T: DeserializeOwned>(
         &mut self,
-        call: &Call<'_>,
+        call: &impl Serialize,
         payload: &[u8],
         patience: Duration,
     ) -> Result<T, CallError> {
@@ -213,7 +208,12 @@ impl Link {
     }
 
     /// A call whose reply has `count` numbers.
-    pub(super) fn numbers(&mut self, call: &Call<'_>, count: usize, patience: Duration) -> Result<Vec<f32>, CallError> {
+    pub(super) fn numbers(
+        &mut self,
+        call: &impl Serialize,
+        count: usize,
+        patience: Duration,
+    ) -> Result<Vec<f32>, CallError> {
         let mut numbers = vec![0f32; count];
         self.begin(call, 0, patience)?;
         self.reply::<()>(size_of_val(numbers.as_slice()))?;
@@ -224,7 +224,7 @@ impl Link {
     /// A call whose reply has `len_bytes`, which `out` gets in blocks. The worker stays usable if `out` fails.
     pub(super) fn stream(
         &mut self,
-        call: &Call<'_>,
+        call: &impl Serialize,
         len_bytes: usize,
         patience: Duration,
         mut out: impl FnMut(&[u8]) -> Result<(), TrainError>,
@@ -243,6 +243,7 @@ impl Link {
 
 #[cfg(test)]
 mod tests {
+    use super::super::calls::Call;
     use super::*;
 
     const LONG: Duration = Duration::from_secs(3600);

@@ -1,21 +1,26 @@
 //! The PyTorch trainer: a Python worker that computes with transformers and PEFT, under the engine's driver of a step.
 //!
 //! The worker knows no algorithm and no file format. The loss stays in [`starling_compute::train::driver`], and the
-//! worker's tensors are read and written one by one, whole and by name, however many ranks share them.
+//! worker's tensors are read and written one by one, whole and by name, however many ranks share them. The sampler is
+//! another process of the same Python code.
 
 mod calls;
+mod device;
 mod files;
 mod images;
 mod link;
 mod passes;
 mod prefix_tree;
 mod remote_rank;
+mod sampler;
 mod sharing;
 mod sources;
 mod training;
 
+pub use device::{TorchDevice, TorchGpu};
 pub use passes::SmallerPasses;
 pub use remote_rank::run_remote_rank;
+pub use sampler::{TorchSampler, TorchSamplerOptions};
 
 use crate::{ModelDir, Placement, Probe, Python, RemoteRanks};
 use calls::{Call, CheckpointTensor, Loaded, Lora, Packing};
@@ -42,6 +47,14 @@ const COMPILING: Duration = Duration::from_mins(40);
 const LOADED_BYTES_PER_S: u64 = 10 << 20;
 /// A worker that updates or moves its parameters more slowly hangs.
 const PARAMETERS_PER_S: u64 = 10 << 20;
+
+fn dtype_name(dtype: WeightDtype) -> &'static str {
+    if dtype == WeightDtype::Bf16 { "bf16" } else { "f32" }
+}
+
+fn numeric_class(version: &str, kind_of_device: &str, dtype: WeightDtype) -> String {
+    format!("torch-{version}-{kind_of_device}-{}", dtype_name(dtype))
+}
 
 /// What a [`TorchTrainer`] starts from.
 #[derive(Clone, Debug)]
@@ -135,7 +148,14 @@ impl TorchTrainer {
         config.validate()?;
         let is_base = |reference: &Arc<ModelDir>| config.lora.is_some() && Arc::ptr_eq(reference, &base);
         let reference = reference.filter(|reference| config.algorithm.needs_reference() && !is_base(reference));
-        let mut link = Link::start(&python, &placement, remote, stop)?;
+        let arguments = remote.map(|RemoteRanks { listen, count, wait }| {
+            [
+                format!("--listen={listen}"),
+                format!("--remote-ranks={count}"),
+                format!("--wait-seconds={}", wait.as_secs_f64()),
+            ]
+        });
+        let mut link = Link::start(&python, &placement, arguments.as_slice().as_flattened(), stop)?;
         let matches_fused = adapters.as_deref().is_none_or(files::has_fused_layers);
         let load = Call::Load {
             path: base.path(),
@@ -154,10 +174,9 @@ impl TorchTrainer {
             + remote.map_or(Duration::ZERO, |it| it.wait);
         let loaded: Loaded = link.call(&load, &[], patience).map_err(|e| link.give_up(e))?;
         let (layout, tensors) = files::trained(config.lora.as_ref(), loaded.trained);
-        let dtype = if placement.dtype == WeightDtype::Bf16 { "bf16" } else { "f32" };
         let bytes = config.activation_bytes.into_iter().chain(loaded.free_bytes).min();
         let mut trainer = Self {
-            numeric_class: format!("torch-{}-{}-{dtype}", loaded.version, loaded.device),
+            numeric_class: numeric_class(&loaded.version, &loaded.device, placement.dtype),
             parameters: loaded.parameters,
             limits: PassLimits {
                 tokens: config.micro_batch_tokens,

@@ -1,4 +1,4 @@
-//! The trainer's Python code, which is part of the binary.
+//! The Python code of the trainer and of the sampler, which is part of the binary.
 
 use crate::{Devices, Placement, Python};
 use std::io;
@@ -8,12 +8,15 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 19] = files![
+const FILES: [(&str, &str); 24] = files![
     "main.py",
     "adamw.py",
+    "cache_check.py",
+    "caches.py",
     "calls.py",
     "checkpoint_names.py",
     "coordinator.py",
+    "devices.py",
     "fusion.py",
     "group.py",
     "image_inputs.py",
@@ -22,6 +25,8 @@ const FILES: [(&str, &str); 19] = files![
     "memory.py",
     "prefix_tree.py",
     "rank.py",
+    "sampler.py",
+    "sequences.py",
     "sharding.py",
     "starling_kernels.py",
     "starling_noise.py",
@@ -48,6 +53,7 @@ impl Sources {
         match &placement.devices {
             Devices::Cpu(processes) => command.args(std::iter::repeat_n("cpu", *processes)),
             Devices::Gpus(gpus) => command.args((0..gpus.len()).map(|place| format!("cuda:{place}"))),
+            Devices::Named(name) => command.arg(name),
         };
         command
     }

@@ -12,6 +12,7 @@ mod images;
 mod kernels;
 mod launch;
 mod loader;
+mod old_gpus;
 mod requests;
 mod server;
 mod slots;
@@ -21,6 +22,7 @@ pub use error::SamplerError;
 pub use flags::VllmFlags;
 pub use kernels::WHEEL_CUDA;
 pub(crate) use launch::lora_rank;
+pub use old_gpus::{HeadsTooLarge, check_gpus};
 
 use crate::{Batch, ModelDir, Placement, Python};
 use client::Client;

@@ -1,11 +1,11 @@
-//! One contract for the built-in engine, the real vLLM and the real llama.cpp. A second built-in engine says what the numbers must be.
+//! One contract for the built-in engine, and the real vLLM, llama.cpp and PyTorch. A second built-in engine says what the
+//! numbers must be.
 
 use super::*;
 use starling_checkpoint::LlamaConfig;
 use starling_compute::{Grammars, ScoreRequest};
 use starling_engine::{Device, InferenceEngine, InferenceOptions, Weights};
 use starling_external::{SamplerWeights, VllmSampler};
-use starling_llama::LlamaSampler;
 use starling_protocol::penalties::Penalties;
 
 const END: u32 = 257;
@@ -64,17 +64,17 @@ impl Engine for VllmSampler {
     }
 }
 
-impl Engine for LlamaSampler {
+impl Engine for Arc<dyn starling_compute::Engine> {
     fn generate(&self, request: GenerateRequest, sink: Box<dyn TokenSink>) -> Result<(), EngineError> {
-        starling_compute::Engine::generate(self, request, sink)
+        self.as_ref().generate(request, sink)
     }
 
     fn score(&self, tokens: &[u32], top: u8) -> Result<TokenScores, EngineError> {
-        scores(|sink| starling_compute::Engine::score(self, ScoreRequest { tokens: tokens.to_vec(), top }, sink))
+        scores(|sink| self.as_ref().score(ScoreRequest { tokens: tokens.to_vec(), top }, sink))
     }
 
     fn swap(&self, Version { number, files }: &Version) {
-        llama_cpp::swap(self, files.base.weights(), files.adapters.clone(), *number).unwrap();
+        llama_cpp::swap(self.as_ref(), files.base.weights(), files.adapters.clone(), *number).unwrap();
     }
 }
 
@@ -328,7 +328,18 @@ fn llama_cpp_keeps_the_contract() {
     let Some(options) = llama_cpp::options(directory.path()) else { return };
     let python = Python::new("unused".into(), directory.path()).unwrap();
     let first = Version::new(&python, 1, 1.0);
-    contract(&llama_cpp::start(&options, &embedded("config.json"), first.files.base.weights()), &python, &first);
+    let sampler: Arc<dyn starling_compute::Engine> =
+        Arc::new(llama_cpp::start(&options, &embedded("config.json"), first.files.base.weights()));
+    contract(&sampler, &python, &first);
+}
+
+#[test]
+fn pytorch_keeps_the_contract() {
+    let directory = tempfile::tempdir().unwrap();
+    let Some(options) = pytorch::options(directory.path()) else { return };
+    let (python, first) = (options.python.clone(), Version::new(&options.python, 1, 1.0));
+    let sampler: Arc<dyn starling_compute::Engine> = Arc::new(pytorch::start(options, first.files.base.weights()));
+    contract(&sampler, &python, &first);
 }
 
 #[test]

@@ -29,7 +29,7 @@ pub(super) fn options(directory: &Path) -> Option<LlamaOptions> {
     })
 }
 
-fn stored(files: &NamedFiles) -> ModelWeights {
+pub(super) fn stored(files: &NamedFiles) -> ModelWeights {
     WeightFiles::new(Manifest::of(files["model.safetensors"].bytes()), files.clone()).into()
 }
 
@@ -38,7 +38,7 @@ pub(super) fn start(options: &LlamaOptions, config: &[u8], files: &NamedFiles) -
 }
 
 pub(super) fn swap(
-    sampler: &LlamaSampler,
+    sampler: &dyn Engine,
     files: &NamedFiles,
     adapters: Option<Arc<[u8]>>,
     version: u64,
@@ -46,18 +46,18 @@ pub(super) fn swap(
     sampler.swap_weights(&ModelWeights { adapters, ..stored(files) }, PolicyVersion(version))
 }
 
-fn begin(sampler: &LlamaSampler, prompt: &[u32], max_tokens: u32, seed: u64) -> Stream {
+pub(super) fn begin(sampler: &dyn Engine, prompt: &[u32], max_tokens: u32, seed: u64) -> Stream {
     let (sink, stream) = Stream::new(Duration::ZERO);
     sampler.generate(request(prompt, max_tokens, SamplingParams { seed, ..SamplingParams::default() }), sink).unwrap();
     stream
 }
 
-fn score(sampler: &LlamaSampler, tokens: &[u32], top: u8) -> TokenScores {
+fn score(sampler: &dyn Engine, tokens: &[u32], top: u8) -> TokenScores {
     scores(|sink| sampler.score(ScoreRequest { tokens: tokens.into(), top }, sink)).unwrap()
 }
 
 /// Runs a group on one prompt, whose tokens must have the scores that they get without a prefix cache.
-fn group(sampler: &LlamaSampler, prompt: &[u32], size: u64, len: u32, tolerance: f32) -> Vec<Vec<u32>> {
+pub(super) fn group(sampler: &dyn Engine, prompt: &[u32], size: u64, len: u32, tolerance: f32) -> Vec<Vec<u32>> {
     let streams: Vec<_> = (0..size).map(|seed| begin(sampler, prompt, len, seed)).collect();
     let check = |tokens: Vec<SampledToken>| {
         let (sequence, drawn) =

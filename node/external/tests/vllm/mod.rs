@@ -1,9 +1,10 @@
-//! The samplers on vLLM and on llama.cpp, and what their tests share.
+//! The samplers on vLLM, llama.cpp and PyTorch, and what their tests share.
 
 mod acceptance;
 mod contract;
 mod int4;
 mod llama_cpp;
+mod pytorch;
 mod scripted;
 mod volunteers;
 

@@ -229,7 +229,7 @@ impl ChatFormat {
         let thought_tags = ThoughtTags::ALL.into_iter().find(has);
         let context_len = [&config, &config["text_config"]]
             .iter()
-            .find_map(|c| c["max_position_embeddings"].as_u64())
+            .find_map(|c| c["max_position_embeddings"].as_u64().or(c["n_positions"].as_u64()))
             .and_then(|n| usize::try_from(n).ok())
             .ok_or_else(|| FormatError::File {
                 file: "config.json",

@@ -4,8 +4,11 @@ use crate::benchmarks::BenchArgs;
 use anyhow::{Context, ensure};
 use serde::Serialize;
 use starling_api::data_dir::DataDir;
+use starling_daemon::config::args::RunArgs;
+use starling_daemon::config::settings::RunSettings;
+use starling_daemon::config::torch;
 use starling_engine::DeviceChoice;
-use starling_external::{Capacity, Driver, EngineChoice, Survey, is_installed, pinned_gpus};
+use starling_external::{Capacity, Driver, EngineChoice, Survey, TorchEngine, TorchOptions, is_installed, pinned_gpus};
 use starling_llama::{BUILD, LlamaError, Runtime};
 use starling_protocol::job::WeightDtype;
 use std::fmt;
@@ -15,10 +18,13 @@ use std::path::PathBuf;
 pub(super) struct Card {
     /// The node's `--device`.
     pub(super) device: String,
-    /// Empty for vLLM or llama.cpp on a CPU.
+    /// Empty for an external engine on a CPU.
     gpus: Vec<String>,
     engine: String,
     notes: Vec<String>,
+    /// Set if the engine is PyTorch without vLLM.
+    #[serde(skip)]
+    pub(super) torch_python: Option<PathBuf>,
 }
 
 impl Card {
@@ -38,7 +44,10 @@ impl Card {
             let gpus =
                 Runtime { device: own, ..Runtime::new(library) }.gpu()?.iter().map(ToString::to_string).collect();
             let notes = vec!["the built-in engine trains on the CPU".into()];
-            return Ok((Self { device, gpus, engine: format!("llama.cpp b{BUILD}"), notes }, None));
+            return Ok((Self { device, gpus, engine: format!("llama.cpp b{BUILD}"), notes, torch_python: None }, None));
+        }
+        if args.size.engine == EngineChoice::Torch || python.is_some() && !args.size.engine.requires_vllm(python) {
+            return Ok((Self::of_torch(args, data, device)?, None));
         }
         let is_builtin = args.size.engine == EngineChoice::Builtin || matches!(choice, DeviceChoice::Vulkan(_));
         if !is_builtin && (python.is_some() || is_installed(&directory) && pinned_gpus(&driver).is_ok()) {
@@ -48,14 +57,40 @@ impl Card {
             let cuda = driver.as_ref().map(|driver| format!("; the driver supports {}", driver.cuda));
             let engine = format!("{}{}", environment.versions, cuda.unwrap_or_default());
             let notes = warnings.iter().map(|warning| super::anonymous(warning)).collect();
-            return Ok((Self { device, gpus: gpus.collect(), engine, notes }, Some(environment.program)));
+            return Ok((
+                Self { device, gpus: gpus.collect(), engine, notes, torch_python: None },
+                Some(environment.program),
+            ));
         }
         let opened = choice.open().context("--device")?;
         ensure!(!opened.is_cpu(), "expected a GPU, got none that either engine can use; `starling doctor` tells why");
         let gpus = vec![starling_engine::device::probe(&opened)?.record.name];
         let notes =
             pinned_gpus(&driver).map(|_| "`starling engine install` would let vLLM and PyTorch use this GPU".into());
-        Ok((Self { device, gpus, engine: "built-in".into(), notes: notes.into_iter().collect() }, None))
+        Ok((
+            Self { device, gpus, engine: "built-in".into(), notes: notes.into_iter().collect(), torch_python: None },
+            None,
+        ))
+    }
+
+    /// Tests PyTorch's device against the CPU, as a node does at its start.
+    fn of_torch(args: &BenchArgs, data: &DataDir, device: String) -> anyhow::Result<Self> {
+        let mut words = RunArgs::parse(&["--engine", "torch", "--device", &device])?;
+        words.engine.engine_python.clone_from(&args.size.engine_python);
+        words.engine.engine_dtype.clone_from(&args.size.engine_dtype);
+        let found =
+            torch::find(&RunSettings::new(&words, data.path())?, &data.engine())?.context("expected a server")?;
+        // PyTorch's start empties its directory, which a node may be using.
+        let directory = tempfile::tempdir()?;
+        let engine = TorchEngine::new(TorchOptions { directory: directory.path().to_owned(), ..found });
+        let (python, chosen) = engine.choose()?;
+        Ok(Self {
+            device,
+            gpus: chosen.gpu.iter().map(|gpu| gpu.name.clone()).collect(),
+            engine: super::anonymous(&chosen.to_string()),
+            notes: chosen.warning.iter().map(|warning| super::anonymous(warning)).collect(),
+            torch_python: Some(python.program().to_owned()),
+        })
     }
 
     pub(super) fn has_gpu(&self) -> bool {

@@ -100,7 +100,7 @@ impl GpuReport {
         let (file, shape) = (&args.report, steps::shape(self.card.has_gpu()));
         let (mut plain, mut trl) = (None, None);
         // Each of the three has the GPU to itself.
-        if let Some(python) = &args.size.engine_python {
+        if let Some(python) = args.size.engine_python.as_ref().filter(|_| args.size.engine == EngineChoice::Vllm) {
             plain = self.stage(file, "plain vLLM", peers::vllm(python, model, args, shape)).await?;
             match peers::with_trl(args.size.trl.as_deref(), python).await {
                 Some(python) => trl = self.stage(file, "TRL", peers::trl(python, model, args, shape)).await?,
@@ -109,6 +109,9 @@ impl GpuReport {
                     self.stages.push(Stage { name: "TRL", seconds: 0, outcome });
                 }
             }
+        } else if args.size.engine == EngineChoice::Torch {
+            let outcome = Outcome::Skipped("`starling bench step` compares this engine with it");
+            self.stages.extend(args.size.trl.as_ref().map(|_| Stage { name: "TRL", seconds: 0, outcome }));
         } else if args.size.engine == EngineChoice::Builtin {
             let outcome = Outcome::Skipped("only vLLM and PyTorch are compared with it");
             self.stages.extend(args.size.trl.as_ref().map(|_| Stage { name: "TRL", seconds: 0, outcome }));
@@ -145,10 +148,12 @@ pub(super) async fn run(args: &BenchArgs, data: &DataDir, json: bool) -> anyhow:
     }
     let (card, python) = tokio::task::block_in_place(|| Card::find(args, data)).map_err(BadInput::wrap)?;
     let mut args = args.clone();
-    if args.size.engine != EngineChoice::LlamaCpp {
+    if card.torch_python.is_some() {
+        args.size.engine = EngineChoice::Torch;
+    } else if args.size.engine != EngineChoice::LlamaCpp {
         args.size.engine = if python.is_some() { EngineChoice::Vllm } else { EngineChoice::Builtin };
     }
-    (args.size.engine_python, args.device) = (python, card.device.clone());
+    (args.size.engine_python, args.device) = (python.or(card.torch_python.clone()), card.device.clone());
     let named = args.model.as_deref().unwrap_or(Path::new(MODEL));
     let model = starling_job::model_source::directory(named, "--model").await.map_err(BadInput::wrap)?;
     let shape =

@@ -40,7 +40,7 @@ pub(super) async fn vllm(
     args: &BenchArgs,
     shape: Shape,
 ) -> anyhow::Result<Vec<Generation>> {
-    let arguments = [model.display().to_string(), args.size.engine_dtype.clone(), shape.new_tokens.to_string()];
+    let arguments = [model.display().to_string(), args.size.peer_dtype(), shape.new_tokens.to_string()];
     steps(Script::start(python, "vLLM", VLLM_SOURCE, &arguments).await?, shape, args.runs).await
 }
 
@@ -57,7 +57,6 @@ pub(super) async fn trl(python: &Path, model: &Path, args: &BenchArgs, shape: Sh
     let groups = json!({ "size": shape.group_size, "micro_batch": shape.micro_batch, "prompts": prompts });
     // The prompts have fewer than 512 tokens.
     let numbers = [512, shape.new_tokens as usize, args.runs + 1].map(|number| number.to_string());
-    let arguments =
-        [&[model.display().to_string(), args.size.engine_dtype.clone()][..], &numbers, &[groups.to_string()]];
+    let arguments = [&[model.display().to_string(), args.size.peer_dtype()][..], &numbers, &[groups.to_string()]];
     steps(Script::start(python, "TRL", TRL_SOURCE, &arguments.concat()).await?, shape, args.runs).await
 }

@@ -34,21 +34,28 @@ pub struct SizeArgs {
     #[arg(long, value_name = "DIR", requires = "memory_limit")]
     pub cgroup: Option<PathBuf>,
     /// For `size`, `step`, `gpu` and `quantization`: the engine of the servers, as in `starling node run`. vllm needs --engine-python.
-    #[arg(long, default_value = "auto", value_name = "auto|builtin|vllm|llama.cpp")]
+    #[arg(long, default_value = "auto", value_name = "auto|builtin|torch|vllm|llama.cpp")]
     pub engine: EngineChoice,
     /// With --engine llama.cpp: the directory of libllama. Default: the installed one.
     #[arg(long, value_name = "DIR")]
     pub llama_cpp_lib: Option<PathBuf>,
-    /// For `size`, `step` and `gpu`: a Python with vLLM and PyTorch, such as ~/.starling/engine/env/bin/python.
+    /// For `size`, `step` and `gpu`: a Python with PyTorch and perhaps vLLM, such as ~/.starling/engine/env/bin/python.
     #[arg(long, value_name = "PATH", required_if_eq("engine", "vllm"))]
     pub engine_python: Option<PathBuf>,
-    /// For `size`, `step` and `gpu`: the precision in which vLLM and PyTorch compute.
-    #[arg(long, default_value = "bf16", value_parser = ["bf16", "f32"])]
-    pub engine_dtype: String,
+    /// For `size`, `step` and `gpu`: the precision in which vLLM and PyTorch compute, as in `starling node run`.
+    #[arg(long, value_parser = ["bf16", "f32"])]
+    pub engine_dtype: Option<String>,
     /// For `step`, `gpu` and the case `lora` of `size`: a Python with TRL and PEFT, whose GRPO steps ours are compared with.
     /// On a GPU, `size` and `gpu` need vLLM in it too.
     #[arg(long, env = "STARLING_PEER_TRL", value_name = "PYTHON")]
     pub trl: Option<PathBuf>,
+}
+
+impl SizeArgs {
+    /// The precision of the programs that ours is compared with.
+    pub(in crate::benchmarks) fn peer_dtype(&self) -> String {
+        self.engine_dtype.as_deref().unwrap_or("bf16").to_owned()
+    }
 }
 
 /// What `size` measures.

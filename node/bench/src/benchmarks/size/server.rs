@@ -57,7 +57,8 @@ impl Server {
         let mut command = program(&data)?;
         command.args(words).args(["--role", "server", "--http", "127.0.0.1:0", "--device", &args.device]);
         command.args(["--weight-format", &args.weight_format, "--threads", &super::threads(args).to_string()]);
-        command.args(["--engine", &args.size.engine.to_string(), "--engine-dtype", &args.size.engine_dtype]);
+        command.args(["--engine", &args.size.engine.to_string()]);
+        command.args(args.size.engine_dtype.iter().flat_map(|dtype| ["--engine-dtype", dtype]));
         if let Some(python) = &args.size.engine_python {
             command.arg("--engine-python").arg(python);
         }

@@ -19,7 +19,7 @@ pub(in crate::benchmarks) struct Step {
 
 pub(super) async fn run(python: &Path, model: &Path, size: &SizeArgs) -> anyhow::Result<Vec<Step>> {
     let numbers = [size.prompt_tokens().into(), size.sampled_tokens.into(), size.steps].map(|n: u64| n.to_string());
-    let arguments = [&[model.display().to_string(), size.engine_dtype.clone()][..], &numbers].concat();
+    let arguments = [&[model.display().to_string(), size.peer_dtype()][..], &numbers].concat();
     let mut script = Script::start(python, "TRL", SOURCE, &arguments).await?;
     let mut steps = Vec::new();
     for _ in 0..size.steps {

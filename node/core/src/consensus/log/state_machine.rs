@@ -47,16 +47,7 @@ impl StateMachine {
             feed.replace(state.clone());
         }
         let (last_applied, membership) = (applied.last_applied, applied.membership);
-        Ok(Self {
-            disk,
-            mesh,
-            last_applied,
-            membership,
-            state,
-            saved_history: None,
-            feed,
-            snapshot: Arc::default(),
-        })
+        Ok(Self { disk, mesh, last_applied, membership, state, saved_history: None, feed, snapshot: Arc::default() })
     }
 
     fn applied(&self) -> AppliedState {

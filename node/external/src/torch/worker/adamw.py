@@ -1,13 +1,14 @@
 """AdamW on f32 master weights, with the scalars that the node computes (`Update::scalars`)."""
 
 import contextlib
+import math
 from collections.abc import Iterator, Sequence
 
 import torch
 
 from sharding import local
 
-# Values whose squares are summed at a time, in f64.
+# Values whose squares are summed at a time.
 NORM_BLOCK = 1 << 24
 
 
@@ -97,8 +98,14 @@ class Slot:
 
 def gradient_norm(slots: Sequence[Slot]) -> float:
     blocks = [block for slot in slots if slot.gradient is not None for block in slot.gradient.reshape(-1).split(NORM_BLOCK)]
-    norms = [torch.linalg.vector_norm(block, dtype=torch.float64) for block in blocks]
-    return float(torch.linalg.vector_norm(torch.stack(norms))) if norms else 0.0
+    parts = torch.stack([_scaled_squares(block) for block in blocks if len(block)]).tolist() if blocks else []
+    return math.hypot(*(largest * math.sqrt(squares) for largest, squares in parts))
+
+
+def _scaled_squares(block: torch.Tensor) -> torch.Tensor:
+    """The largest value, and the sum of the squares in units of it. Apple's and some of Intel's GPUs have no f64."""
+    largest = block.abs().amax().clamp(min=torch.finfo(torch.float32).tiny)
+    return torch.stack([largest, (block / largest).square_().sum()])
 
 
 def stays_finite(slots: Sequence[Slot], of_vectors: Sequence[float], of_matrices: Sequence[float]) -> bool:

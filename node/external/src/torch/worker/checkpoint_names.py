@@ -11,9 +11,7 @@ from safetensors import safe_open
 from transformers import PreTrainedModel
 from transformers.core_model_loading import revert_weight_conversion
 
-
-class Unsupported(Exception):
-    """The model cannot be trained in this way, however often it is tried."""
+from calls import Unsupported
 
 
 @dataclass

@@ -3,26 +3,29 @@
 Only it reads the checkpoint. The node sees whole tensors under the checkpoint's names, however they are sharded.
 """
 
+import importlib.util
 import json
 import math
-import socket
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 
+import calls
+import devices
 import int4
 import wire
-from calls import DONE, Reply, as_bytes, dispatch, is_out_of_memory
-from checkpoint_names import CheckpointNames, Piece, Unsupported
+from calls import DONE, Reply, Unsupported, as_bytes
+from checkpoint_names import CheckpointNames, Piece
 from group import Group
 from image_inputs import are_like_text
-from language_model import DTYPES, LanguageModel, load, targets_of
+from language_model import DTYPES, LanguageModel, load, read_config, targets_of
 from prefix_tree import DENSE_PAIR_BYTES
-from rank import free_cache
 from sharding import span
-from vision_tower import VisionTower
+
+if TYPE_CHECKING:
+    from vision_tower import VisionTower
 
 
 def joined(replies: Sequence[Reply], dtype: torch.dtype) -> torch.Tensor:
@@ -53,8 +56,10 @@ class Coordinator:
         takes_images: bool,
     ) -> Reply:
         paths, is_sharded = [path, reference] if reference else [path], len(self.ranks) > 1
-        config = json.loads(Path(path, "config.json").read_bytes())
-        is_int4 = config.pop("quantization_config", None)
+        config, is_int4 = read_config(path)
+        if takes_images and not all(map(importlib.util.find_spec, ("PIL", "torchvision"))):
+            print("starling warns: samples with images are left out; to train on them, run `pip install pillow torchvision`")
+            takes_images = False
         if is_int4 and (is_sharded or not lora):
             raise Unsupported("a 4-bit base: expected `trainer.lora` and one rank, got full fine-tuning or several ranks")
         # On the meta device the loader reads no weights, and still tells where each parameter is in the checkpoint.
@@ -64,14 +69,14 @@ class Coordinator:
         for model in models:
             model.drop_towers()
         if takes_images:
+            from vision_tower import VisionTower
+
             self.tower = VisionTower(path, config, names[0], self.own.device, DTYPES[dtype])
         if is_sharded:
             for path in paths:
                 self.ranks.call("create", config=json.loads(Path(path, "config.json").read_bytes()), dtype=dtype, takes_images=takes_images)
         elif is_int4:
-            self.own.create(config, dtype, takes_images)
-            own = self.own.models[0]
-            int4.fill(own.module, [*own.language_parameters().values()], own.stored_buffers(), names[0], own.device)
+            self.own.models = [int4.load(config, names[0], self.own.device, DTYPES[dtype], takes_images)]
         else:
             self.own.models = models
         if lora:
@@ -86,7 +91,7 @@ class Coordinator:
         started = [value for value, _ in self.ranks.call("start", published=published, probe=probe, memory_bytes=memory_bytes)]
         loaded = {
             "version": ".".join(torch.__version__.split(".")[:2]),
-            "device": "rocm" if self.own.device.type == "cuda" and torch.version.hip else self.own.device.type,
+            "device": devices.kind_of(self.own.device),
             "parameters": sum(parameter.numel() for parameter in models[0].module.parameters()),
             "trained": [{"names": piece.names, "shape": piece.shape} for piece in trained],
             "activations": started[0]["activations"],
@@ -149,7 +154,7 @@ class Coordinator:
     def keep_images(self, names: list[str]) -> Reply:
         if self.tower:
             self.tower.keep(names)
-            free_cache()
+            self.own.free_cache()
         return DONE
 
     def _pass(self, name: str, each: list[dict[str, Any]], **shared: Any) -> Reply:
@@ -225,28 +230,6 @@ class Coordinator:
         return self.ranks.call("limit", memory_bytes=memory_bytes)[0]
 
 
-def answer(coordinator: Coordinator, message: wire.Message) -> tuple[dict[str, Any], memoryview]:
-    """An exception that no reply stands for ends the trainer."""
-    try:
-        value, numbers = dispatch(coordinator, message)
-        return {"done": value}, as_bytes(numbers)
-    except Unsupported as error:
-        return {"unsupported": str(error)}, as_bytes(None)
-    except Exception as error:
-        # Other ranks would be left within a collective operation.
-        if not is_out_of_memory(error) or len(coordinator.ranks) > 1:
-            raise
-        return {"out_of_memory": str(error)[:400]}, as_bytes(None)
-
-
-def serve(node: socket.socket, ranks: Group) -> None:
-    coordinator = Coordinator(ranks)
-    while True:
-        try:
-            message = wire.receive(node)
-        except EOFError:
-            return
-        reply, payload = answer(coordinator, message)
-        if "out_of_memory" in reply:
-            free_cache()
-        wire.send(node, reply, payload)
+def serve(node: wire.Connection, ranks: Group) -> None:
+    # Other ranks would be left within a collective operation.
+    calls.serve(node, Coordinator(ranks), recover=ranks.own.free_cache if len(ranks) == 1 else None)

@@ -14,6 +14,7 @@ import torch
 import torch.utils.checkpoint
 
 from calls import is_out_of_memory
+from starling_noise import has_triton
 
 # Each kind of layer and of pass needs a graph of its own.
 RECOMPILE_LIMIT = 64
@@ -23,7 +24,9 @@ _is_on = False
 
 def obstacle(device: torch.device, dtype: torch.dtype) -> str | None:
     """Why nothing can be compiled. PyTorch would find that out only after minutes."""
-    if device.type == "cuda" and dtype == torch.bfloat16 and torch.cuda.get_device_capability(device) < (8, 0):
+    if not has_triton(device):
+        return "they are only used with NVIDIA's GPUs on Linux"
+    if dtype == torch.bfloat16 and torch.cuda.get_device_capability(device) < (8, 0):
         return "PyTorch compiles no bf16 kernels for a GPU below compute capability 8.0"
     return None
 

@@ -4,6 +4,8 @@ Each rank has a connection to rank 0 beside PyTorch's process group. A collectiv
 is lost; the connection tells which rank that was, and why.
 """
 
+from __future__ import annotations
+
 import contextlib
 import datetime
 import ipaddress

@@ -9,6 +9,7 @@ from torch import Tensor
 
 import starling_noise
 from checkpoint_names import CheckpointNames
+from language_model import LanguageModel, empty
 
 GROUP = 32
 
@@ -67,22 +68,26 @@ class Int4Linear(torch.nn.Linear):
         return output if self.bias is None else output + self.bias
 
 
-def fill(module: torch.nn.Module, parameters: list[list[str]], buffers: list[str], names: CheckpointNames, device: torch.device) -> None:
+def load(config: dict[str, Any], names: CheckpointNames, device: torch.device, dtype: torch.dtype, takes_images: bool = False) -> Any:
     """Gives an empty model its weights, one tensor at a time. transformers would expand them all in its first pass."""
+    model = LanguageModel(empty(config, dtype, takes_images), device, dtype)
+    model.drop_towers()
+    module, parameters, buffers = model.module, [*model.language_parameters().values()], model.stored_buffers()
 
     def frozen(values: Tensor) -> torch.nn.Parameter:
         return torch.nn.Parameter(values.to(device, copy=True), requires_grad=False)
 
     for aliases in parameters:
-        empty, packed = module.get_parameter(aliases[0]), names.packed(aliases[0])
+        blank, packed = module.get_parameter(aliases[0]), names.packed(aliases[0])
         if packed:
             layer, (codes, scales) = module.get_submodule(aliases[0].removesuffix(".weight")), packed
             layer.__class__ = Int4Linear
-            layer.weight, layer.scales = (frozen(part.view(len(empty), -1)) for part in (codes.view(torch.uint8), scales.to(empty.dtype)))
+            layer.weight, layer.scales = (frozen(part.view(len(blank), -1)) for part in (codes.view(torch.uint8), scales.to(blank.dtype)))
             continue
-        parameter = frozen(names.read(aliases, empty.dtype).view(empty.shape))
+        parameter = frozen(names.read(aliases, blank.dtype).view(blank.shape))
         for path, _, own in (alias.rpartition(".") for alias in aliases):
             setattr(module.get_submodule(path), own, parameter)
     for name in filter(names.whole, buffers):
         module.get_buffer(name).view(-1).copy_(names.read([name], torch.float32))
     module.to(device)
+    return model

@@ -2,8 +2,10 @@
 
 import contextlib
 import functools
+import json
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from pathlib import Path
 from typing import Any
 
 import accelerate
@@ -14,7 +16,7 @@ from transformers.modeling_layers import GradientCheckpointingLayer
 
 import fusion
 import starling_noise
-from checkpoint_names import Unsupported
+from calls import Unsupported
 from image_inputs import ImageInputs, placeholders_only_at
 from prefix_tree import PrefixTree
 
@@ -84,8 +86,21 @@ def targets_of(layer: str, matches_fused: bool = True) -> set[str]:
     return {own, *FUSED_FORMS.get(own, ())} if matches_fused else {own}
 
 
-def _auto_class(takes_images: bool) -> Any:
-    return transformers.AutoModelForImageTextToText if takes_images else transformers.AutoModelForCausalLM
+def is_sharded() -> bool:
+    return torch.distributed.is_available() and torch.distributed.is_initialized()
+
+
+def read_config(path: str) -> tuple[dict[str, Any], bool]:
+    """A model's configuration without its quantization, and whether it is a 4-bit base."""
+    config = json.loads(Path(path, "config.json").read_bytes())
+    return config, bool(config.pop("quantization_config", None))
+
+
+def _auto_class(config: Any, takes_images: bool) -> Any:
+    """Some models that take images have no class for text alone."""
+    kind = type(config)
+    needs_tower = kind not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING and kind in transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING
+    return transformers.AutoModelForImageTextToText if takes_images or needs_tower else transformers.AutoModelForCausalLM
 
 
 def replace_parameter(module: torch.nn.Module, name: str, values: torch.Tensor) -> None:
@@ -99,7 +114,7 @@ def load(path: str, device: torch.device, dtype: torch.dtype, takes_images: bool
         config = transformers.AutoConfig.from_pretrained(path, **options)
         # Of a 4-bit base only the names are loaded here, and `int4.fill` notices what is missing.
         is_int4 = vars(config).pop("quantization_config", None)
-        model, found = _auto_class(takes_images).from_pretrained(
+        model, found = _auto_class(config, takes_images).from_pretrained(
             path, config=config, dtype=dtype, device_map={"": device}, use_safetensors=True, output_loading_info=True, **options
         )
     except ValueError as error:
@@ -117,7 +132,7 @@ def empty(config: dict[str, Any], dtype: torch.dtype, takes_images: bool = False
     """The model of a `config.json`, with its parameters on the meta device and its buffers computed."""
     parsed = transformers.CONFIG_MAPPING[config["model_type"]].from_dict(config)
     with accelerate.init_empty_weights(include_buffers=False):
-        model = _auto_class(takes_images).from_config(parsed, dtype=dtype, trust_remote_code=False)
+        model = _auto_class(parsed, takes_images).from_config(parsed, dtype=dtype, trust_remote_code=False)
     model.tie_weights()
     return model.eval().requires_grad_(False)
 
@@ -274,7 +289,7 @@ class LanguageModel:
 
     def gathered_bytes(self) -> int:
         """What a rank holds in a pass beyond its share: the root and two layers, with FSDP's buffers and their gradients."""
-        if not torch.distributed.is_initialized():
+        if not is_sharded():
             return 0
 
         def count(parameters: Iterable[torch.nn.Parameter]) -> int:
@@ -313,8 +328,13 @@ class LanguageModel:
         """The linear layers of the language model that `targets` name, never the output layer or a router."""
         candidates = self.language_modules - {self.module.get_output_embeddings()}
         names = [name for name, module in self.module.named_modules() if module in candidates and isinstance(module, torch.nn.Linear)]
-        names = [name for name in names if ROUTERS.isdisjoint(name.split("."))]
+        names = [name for name in names if ROUTERS.isdisjoint(name.split(".")) and not self._is_read_by_kernel(name)]
         return [name for name in names if "all-linear" in targets or not targets_of(name, matches_fused).isdisjoint(targets)]
+
+    def _is_read_by_kernel(self, layer: str) -> bool:
+        """Mamba's fused kernel reads the matrix of `out_proj` itself, so PEFT refuses to adapt it."""
+        parent, _, own = layer.rpartition(".")
+        return own == "out_proj" and type(self.module.get_submodule(parent)).__name__.endswith("Mixer")
 
     def add_adapters(self, layers: list[str], rank: int, alpha: float, dtype: torch.dtype) -> None:
         # The import takes a second, which training all weights need not wait for.

@@ -1,13 +1,17 @@
-"""A rank of the PyTorch trainer. Its standard input is a socket: to the node for rank 0, and else to rank 0.
+"""The sampler, or a rank of the trainer. The sampler and rank 0 talk to the node on their standard streams.
 
-A remote rank has no such socket, and connects to rank 0 at `--join`.
+The standard input of a further rank is a socket to rank 0. A remote rank has none, and connects to rank 0 at `--join`.
 """
 
 import argparse
+import json
 import os
 import socket
 import subprocess
 import sys
+from typing import NoReturn
+
+import wire
 
 
 def take_standard_input() -> socket.socket:
@@ -39,9 +43,20 @@ def address(text: str) -> tuple[str, int]:
     return host.strip("[]"), int(port)
 
 
+def follow(options: argparse.Namespace) -> NoReturn:
+    connection = None if options.join else take_standard_input()
+    import group
+    import rank
+
+    own = rank.Rank(options.devices[0])
+    group.follow(own, connection or group.connect(options.join))
+
+
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--devices", nargs="+", required=True, help="this rank's, and those of the ranks that it starts")
+    parser.add_argument("--sample", action="store_true", help="the sampler")
+    parser.add_argument("--choose", nargs="?", const="", metavar="DTYPE", help="only print the device and the precision to use")
     parser.add_argument("--follow", action="store_true", help="not rank 0")
     parser.add_argument("--join", type=address)
     parser.add_argument("--listen", type=address)
@@ -49,21 +64,31 @@ def main() -> None:
     parser.add_argument("--wait-seconds", type=float, default=0)
     options = parser.parse_args()
     limit_fragmentation()
-    connection = None if options.join else take_standard_input()
-    local = [start_local_rank(device) for device in options.devices[1:]]
+    if options.choose is not None:
+        import devices
 
+        print(json.dumps(devices.choose(options.devices[0], options.choose or None)))
+        return
+    if options.join or options.follow:
+        follow(options)
+    node = wire.StandardStreams()
+    local = [start_local_rank(device) for device in options.devices[1:]]
     # Importing PyTorch takes seconds, which all local ranks spend at the same time.
+    import calls
+
+    if options.sample:
+        import sampler
+
+        calls.serve(node, sampler.Sampler(options.devices[0]), recover=lambda: None)
+        return
     import coordinator
     import group
     import rank
 
-    own = rank.Rank(options.devices[0])
-    if connection is None or options.follow:
-        group.follow(own, connection or group.connect(options.join))
-    ranks = group.Group(own)
+    ranks = group.Group(rank.Rank(options.devices[0]))
     with ranks.naming_failures():
         ranks.form(local, options.listen, options.remote_ranks, options.wait_seconds)
-        coordinator.serve(connection, ranks)
+        coordinator.serve(node, ranks)
 
 
 if __name__ == "__main__":

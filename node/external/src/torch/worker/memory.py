@@ -4,7 +4,7 @@ import torch
 
 from calls import is_out_of_memory
 from int4 import Int4Linear
-from language_model import CHUNK_LOGITS, LanguageModel, Pass
+from language_model import CHUNK_LOGITS, LanguageModel, Pass, is_sharded
 from prefix_tree import attention_dtype
 
 # A logit with its log-probability, its probability and their gradients.
@@ -68,7 +68,7 @@ def _calibrated(model: LanguageModel, probe: list[int]) -> tuple[int, int] | Non
         # The first pass may compile kernels, and try out several of each.
         _, first, second = (_allocated(model, probe, length, checkpointing=True) for length in (short, short, long))
     except Exception as error:
-        if not is_out_of_memory(error) or torch.distributed.is_initialized():
+        if not is_out_of_memory(error) or is_sharded():
             raise
         return None
     held, peak = (int(MARGIN * (b - a)) // (long - short) for a, b in zip(first, second))
@@ -87,6 +87,8 @@ def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
     # A boolean mask, its negation, and the additive mask that SDPA makes of it.
     mask = 2 + attention_dtype(model.device, model.dtype).itemsize if getattr(config, "sliding_window", None) else 0
     packed = [layer.weight.numel() for layer in model.module.modules() if isinstance(layer, Int4Linear)]
+    # MPS has no fused backward pass for attention.
+    keeps_scores = config._attn_implementation == "eager" or model.device.type == "mps"
     return {
         "token_bytes": saved + max(0, peak - layers * state),
         # The gradient by the last states is there twice while it is joined.
@@ -95,7 +97,7 @@ def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
         # The inputs of two layers may be on the GPU at a time.
         "offloaded_token_bytes": max(0, layers - 2) * state,
         "expanded_bytes": 2 * max(packed, default=0) * model.dtype.itemsize,
-        "pair_bytes": 12 * getattr(config, "num_attention_heads", 0) if config._attn_implementation == "eager" else mask,
+        "pair_bytes": 12 * getattr(config, "num_attention_heads", 0) if keeps_scores else mask,
         "logits_token_bytes": LOGIT_BYTES * config.vocab_size,
         "logits_bytes_max": LOGIT_BYTES * CHUNK_LOGITS,
     }

@@ -1,7 +1,6 @@
 """What each rank computes: passes over its own samples, and the optimizer for its own share of the parameters."""
 
 import contextlib
-import gc
 import hashlib
 import importlib.metadata
 from collections.abc import Sequence
@@ -11,6 +10,7 @@ from typing import Any
 import torch
 
 import adamw
+import devices
 import fusion
 import memory
 import start_checks
@@ -24,25 +24,11 @@ from sharding import local, shard
 FILLER = {"rows": [[0, 0]], "places": [1], "targets": [0], "temperatures": [1.0], "keys": [None]}
 
 
-def free_cache() -> None:
-    if torch.cuda.is_initialized():
-        gc.collect()
-        # A workspace may lie within a block as large as the model, which would stay reserved for its sake.
-        torch._C._cuda_clearCublasWorkspaces()
-        torch.cuda.empty_cache()
-
-
 class Rank:
     """Methods that return a `Reply` are calls of rank 0."""
 
     def __init__(self, device: str) -> None:
-        self.device = torch.device(device)
-        if self.device.type == "cuda":
-            if not torch.cuda.is_available():
-                raise RuntimeError(f"PyTorch {torch.__version__} finds no GPU; `starling doctor` checks the driver")
-            torch.cuda.set_device(self.device)
-            # cuDNN, which an H100 prefers, plans its attention anew for each length of a pass, and that takes a second.
-            torch.backends.cuda.enable_cudnn_sdp(False)
+        self.device = devices.select(device)
         # The trained model, and the reference if it has weights of its own.
         self.models: list[LanguageModel] = []
         self.slots: list[adamw.Slot] = []
@@ -88,8 +74,8 @@ class Rank:
         self.slots = [adamw.Slot(parameter, DTYPES[published]) for parameter in self.models[0].trained_parameters()]
         for model in self.models:
             model.check_head(probe)
+        self.limit(memory_bytes)
         if self.device.type == "cuda":
-            self.limit(memory_bytes)
             start_checks.choose_fusion(self.models[0], probe)
         activations = memory.measure(self.models[0], probe)
         self.clear()
@@ -102,13 +88,13 @@ class Rank:
         PrefixTree.uses_flex = flex
         why = obstacle(self.models[0].module) or start_checks.packing_difference(self.models[0], probe)
         self.clear()
-        free_cache()
+        self.free_cache()
         return why or (PrefixTree.flex_failure if flex else None), None
 
     def _free_bytes(self) -> int | None:
         if self.device.type != "cuda":
             return None
-        free_cache()
+        self.free_cache()
         free, total = torch.cuda.mem_get_info()
         allowed = int(torch.cuda.get_per_process_memory_fraction() * total) - torch.cuda.memory_reserved()
         sizes = [slot.master.numel() for slot in self.slots]
@@ -183,6 +169,9 @@ class Rank:
     def update(self, of_vectors: Sequence[float], of_matrices: Sequence[float]) -> Reply:
         self._prepare()
         adamw.update(self.slots, of_vectors, of_matrices)
+        if self.device.type == "mps":
+            # It keeps memory for each shape of a pass that it has seen.
+            self.free_cache()
         return DONE
 
     def read(self, slot: int, part: str, start: int, stop: int, dtype: str) -> Reply:
@@ -201,14 +190,14 @@ class Rank:
         self.clear()
         self.is_offloaded = True
         self._move(torch.device("cpu"))
-        free_cache()
+        self.free_cache()
         return DONE
 
     def limit(self, memory_bytes: int | None) -> Reply:
         """The allocator would otherwise keep what it has freed, and no other engine on its GPU could use that."""
         self.clear()
-        if self.device.type == "cuda":
-            free_cache()
-            total = torch.cuda.mem_get_info()[1]
-            torch.cuda.set_per_process_memory_fraction(min(1.0, (memory_bytes or total) / total))
+        devices.limit(self.device, memory_bytes)
         return DONE
+
+    def free_cache(self) -> None:
+        devices.free_cache(self.device)

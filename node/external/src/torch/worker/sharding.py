@@ -3,12 +3,8 @@
 import ctypes
 
 import torch
-import torch.distributed as dist
-from torch.distributed.device_mesh import init_device_mesh
-from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
-from torch.distributed.tensor import DTensor
 
-from checkpoint_names import Unsupported
+from calls import Unsupported
 from language_model import LanguageModel
 
 # glibc's option for the size from which a block is mapped, and given back when it is freed.
@@ -17,7 +13,7 @@ M_MMAP_THRESHOLD = -3
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
     """This rank's values, without a copy."""
-    return tensor.detach().to_local() if isinstance(tensor, DTensor) else tensor.detach()
+    return tensor.detach().to_local() if hasattr(tensor, "to_local") else tensor.detach()
 
 
 def span(shape: torch.Size, rank: int, ranks: int) -> range:
@@ -30,12 +26,16 @@ def span(shape: torch.Size, rank: int, ranks: int) -> range:
 
 def shard(model: LanguageModel, device: torch.device) -> None:
     """Gives a model whose parameters are on the meta device this rank's share of them, as zeros."""
+    # Some builds for Windows lack these.
+    from torch.distributed.device_mesh import init_device_mesh
+    from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
     if not model.layers:
         raise Unsupported("expected a model with decoder layers that transformers marks as such, got none; train it on one GPU")
     if device.type == "cpu":
         # On the heap, the holes that gathered layers leave between the gradients would take a third more memory.
         ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2 << 20)
-    mesh = init_device_mesh(device.type, (dist.get_world_size(),))
+    mesh = init_device_mesh(device.type, (torch.distributed.get_world_size(),))
     # The parameters of a vision tower are empty here.
     ignored = set(model.module.parameters()) - model.language_parameters().keys()
     # Inner modules come first. The root keeps the embeddings and the output layer, which may be tied.

@@ -1,6 +1,7 @@
 """The noise of `protocol/src/draw.rs`, for vLLM's logits processor and for the trainer."""
 
 import functools
+import sys
 from collections.abc import Callable
 
 import torch
@@ -39,9 +40,14 @@ def gives_test_vectors(kernel: Callable[[Tensor, Tensor], Tensor], device: torch
     return all(abs(row[token].item() - noise) < 1e-3 for row, (_, _, token, noise) in zip(found, TEST_VECTORS))
 
 
+def has_triton(device: torch.device) -> bool:
+    """ROCm calls itself `cuda` too."""
+    return device.type == "cuda" and not torch.version.hip and sys.platform == "linux"
+
+
 def works(check: Callable[[], bool], device: torch.device, name: str) -> bool:
     """Whether a kernel for GPUs compiles and passes its check. If it does not, the node's log gets a warning."""
-    if device.type != "cuda":
+    if not has_triton(device):
         return False
     try:
         if check():

@@ -1,6 +1,6 @@
 //! One request on its way through the passes.
 
-use crate::messages::Output;
+use crate::Output;
 use starling_compute::draw::Draw;
 use starling_compute::{
     Constraint, EngineError, FinishReason, SampledToken, SamplingParams, ScoreSink, TokenScores, TokenSink,

@@ -1,42 +1,27 @@
 //! Continuous batching: each pass decodes one token of every running sequence, and fills up with chunks of prompts.
 
-use crate::link::Link;
-use crate::messages::{Call, Chunk, Edit, PassOutcome, Sizes};
 use crate::sequence::{Sequence, Work};
 use crate::slots::{Slots, common_len};
-use crate::{LlamaError, self_test};
+use crate::{BatchingError, Chunk, Edit, PassOutcome, Sizes, Swap, Worker, self_test};
 use parking_lot::Mutex;
-use starling_checkpoint::ModelShape;
 use starling_compute::{EngineError, InferenceStats, Probe};
 use starling_protocol::wire::Delay;
 use std::collections::VecDeque;
 use std::ops::Range;
-use std::path::PathBuf;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 const REPORT_EVERY: Duration = Duration::from_millis(250);
 /// A request waits for a running one to compute their common prefix if that saves so many tokens.
 const SHARED_TOKENS_MIN: usize = 16;
-/// Attention spans all used cells of the KV cache, so cached prefixes slow every pass. They may take half of the cache,
+/// llama.cpp's attention spans all used cells of the KV cache, so cached prefixes slow every pass. They may take half of the cache,
 /// or so many tokens if that is more.
 const IDLE_TOKENS: usize = 32_768;
 
-pub(crate) enum Command {
+pub(crate) enum Command<Weights> {
     Run(Sequence),
-    /// The channel closes without a message if the swap fails.
-    Swap(Swap, SyncSender<()>),
-}
-
-pub(crate) struct Swap {
-    /// `None` keeps the base.
-    pub(crate) base: Option<PathBuf>,
-    pub(crate) adapters: Option<PathBuf>,
-    pub(crate) probe: Option<Probe>,
-    pub(crate) tests_device: bool,
-    pub(crate) version: u64,
+    Swap(Swap<Weights>, SyncSender<()>),
 }
 
 #[derive(Debug, Default)]
@@ -45,14 +30,13 @@ pub(crate) struct State {
     /// Requests that the scheduler has not counted yet.
     pub(crate) sent: usize,
     pub(crate) cache_tokens: usize,
-    pub(crate) failure: Option<String>,
+    pub(crate) failure: Option<BatchingError>,
 }
 
-pub(crate) struct Scheduler {
-    link: Link,
-    shape: ModelShape,
+pub(crate) struct Scheduler<W> {
+    worker: W,
+    vocab_size: usize,
     sizes: Sizes,
-    is_f32: bool,
     slots: Slots,
     /// With their slots, the oldest first.
     running: Vec<(usize, Sequence)>,
@@ -62,28 +46,31 @@ pub(crate) struct Scheduler {
     pub(crate) state: Arc<Mutex<State>>,
 }
 
-impl Scheduler {
-    pub(crate) fn new(link: Link, shape: ModelShape, sizes: Sizes, is_f32: bool) -> Self {
-        let slots = Slots::new(sizes.slots, shape.linear_attention_layers > 0);
+impl<W: Worker> Scheduler<W> {
+    pub(crate) fn new(worker: W, vocab_size: usize, sizes: Sizes) -> Self {
         let (running, waiting, is_full, state) = Default::default();
-        Self { link, shape, sizes, is_f32, slots, running, waiting, is_full, state }
+        Self { worker, vocab_size, sizes, slots: Slots::new(sizes.slots, false), running, waiting, is_full, state }
     }
 
-    /// Runs until the worker fails or the sampler is dropped. An abort is counted before the failure shows, because the next
-    /// worker may be planned while this one's sampler is still in use.
-    pub(crate) fn run(mut self, commands: &Receiver<Command>, aborts: &AtomicU32) {
-        if let Err(error) = self.serve(commands) {
-            aborts.fetch_add(self.link.process.has_aborted().into(), Ordering::Relaxed);
-            self.state.lock().failure = Some(error.to_string());
-        }
-        self.link.process.kill();
+    /// Runs until the worker fails or the sampler is dropped.
+    pub(crate) fn run(mut self, commands: &Receiver<Command<W::Weights>>) {
+        // Its caller reads the failure when this closes.
+        let mut swapping = None;
+        let outcome = self.serve(commands, &mut swapping);
+        self.worker.end();
+        self.state.lock().failure = outcome.err();
+        drop(swapping);
         let unread =
             commands.try_iter().filter_map(|it| if let Command::Run(sequence) = it { Some(sequence) } else { None });
         let running = self.running.into_iter().map(|(_, sequence)| sequence);
         running.chain(self.waiting).chain(unread).for_each(|sequence| sequence.fail(EngineError::Stopped));
     }
 
-    fn serve(&mut self, commands: &Receiver<Command>) -> Result<(), LlamaError> {
+    fn serve(
+        &mut self,
+        commands: &Receiver<Command<W::Weights>>,
+        swapping: &mut Option<SyncSender<()>>,
+    ) -> Result<(), BatchingError> {
         let mut reported = Instant::now();
         loop {
             let is_idle = self.running.is_empty() && self.waiting.is_empty();
@@ -96,13 +83,12 @@ impl Scheduler {
                     self.state.lock().sent -= 1;
                 }
                 Ok(Command::Swap(swap, done)) => {
-                    self.swap(swap).inspect_err(|error| self.state.lock().failure = Some(error.to_string()))?;
-                    let _gone = done.send(());
+                    *swapping = Some(done);
+                    self.swap(swap)?;
+                    let _gone = swapping.take().map(|done| done.send(()));
                 }
                 Err(RecvTimeoutError::Disconnected) => return Ok(()),
-                Err(RecvTimeoutError::Timeout) if is_idle => {
-                    self.link.process.exit_status().map_or(Ok(()), |_| Err(self.link.fail("its process has ended")))?;
-                }
+                Err(RecvTimeoutError::Timeout) if is_idle => self.worker.check()?,
                 Err(RecvTimeoutError::Timeout) => {
                     self.admit();
                     self.slots.limit_idle(IDLE_TOKENS.max(self.sizes.cache_tokens / 2));
@@ -152,7 +138,7 @@ impl Scheduler {
         self.running.iter().map(chunk).collect()
     }
 
-    fn pass(&mut self) -> Result<(), LlamaError> {
+    fn pass(&mut self) -> Result<(), BatchingError> {
         let ranges = self.chunks();
         let chunk = |((slot, sequence), range): (&(usize, Sequence), &Range<usize>)| Chunk {
             slot: *slot,
@@ -163,7 +149,7 @@ impl Scheduler {
         let chunks: Vec<_> = self.running.iter().zip(&ranges).map(chunk).collect();
         let counts: Vec<_> = chunks.iter().map(|chunk| chunk.outputs.len()).collect();
         let edits = std::mem::take(&mut self.slots.edits);
-        let PassOutcome::Computed(mut draws) = self.link.call(Call::Pass { edits, chunks })? else {
+        let PassOutcome::Computed(mut draws) = self.worker.pass(edits, chunks)? else {
             self.make_room();
             return Ok(());
         };
@@ -218,24 +204,24 @@ impl Scheduler {
         }
     }
 
-    /// libllama sets adapters for a whole context, so running sequences are computed again with the new weights.
-    fn swap(&mut self, Swap { base, adapters, probe, tests_device, version }: Swap) -> Result<(), LlamaError> {
+    /// A worker has one version at a time, so running sequences are computed again with the new weights.
+    fn swap(
+        &mut self,
+        Swap { weights, has_new_base, probe, tests_device, version }: Swap<W::Weights>,
+    ) -> Result<(), BatchingError> {
         while let Some((slot, sequence)) = self.running.pop() {
             self.release(slot);
             self.waiting.push_front(sequence);
         }
         while self.slots.evict() {}
-        if let Some(file) = base {
+        if has_new_base {
             self.waiting.retain_mut(|sequence| sequence.report(Delay::Loading));
-            let tokens = self.link.call(Call::Load { file, sizes: self.sizes, is_f32: self.is_f32 })?;
-            if tokens < self.sizes.cache_tokens {
-                tracing::warn!("llama.cpp lacks memory for its plan, so its KV cache holds only {tokens} tokens");
-            }
-            (self.sizes.cache_tokens, self.state.lock().cache_tokens) = (tokens, tokens);
         }
-        self.link.call::<()>(Call::Adapt(adapters))?;
+        let cache = self.worker.load(weights)?;
+        (self.sizes.cache_tokens, self.state.lock().cache_tokens) = (cache.tokens, cache.tokens);
+        self.slots.is_recurrent = cache.is_recurrent;
         if tests_device {
-            let tokens = Probe::tokens(self.shape.vocab_size);
+            let tokens = Probe::tokens(self.vocab_size);
             self.slots.edits = self_test::run(&tokens, self.sizes, |edits, chunks| self.logprobs(edits, chunks))?;
         }
         self.check(probe)?;
@@ -243,21 +229,21 @@ impl Scheduler {
         Ok(())
     }
 
-    fn logprobs(&self, edits: Vec<Edit>, chunks: Vec<Chunk>) -> Result<Vec<f32>, LlamaError> {
-        let found: Option<Vec<_>> = match self.link.call(Call::Pass { edits, chunks })? {
+    fn logprobs(&mut self, edits: Vec<Edit>, chunks: Vec<Chunk>) -> Result<Vec<f32>, BatchingError> {
+        let found: Option<Vec<_>> = match self.worker.pass(edits, chunks)? {
             PassOutcome::Computed(rows) => rows.into_iter().map(|row| Some(row?.logprob)).collect(),
             PassOutcome::CacheFull => None,
         };
-        found.ok_or_else(|| self.link.fail("the logits of the probe are NaN or infinite"))
+        found.ok_or(BatchingError::NotFinite(W::NAME))
     }
 
     /// Scores the probe's tokens, and compares them with the trainer's scores if it has published any.
-    fn check(&mut self, expected: Option<Probe>) -> Result<(), LlamaError> {
-        let tokens = Probe::tokens(self.shape.vocab_size);
+    fn check(&mut self, expected: Option<Probe>) -> Result<(), BatchingError> {
+        let tokens = Probe::tokens(self.vocab_size);
         let edits = std::mem::replace(&mut self.slots.edits, vec![Edit::Truncate { slot: 0, len: 0 }]);
         let found = self.logprobs(edits, vec![self_test::scoring(0, &tokens, 0..tokens.len() - 1)])?;
         let distance = expected.map_or(0.0, |expected| Probe::distance(&found, &expected.logprobs));
-        tracing::debug!(distance, "llama.cpp's probe against that in the trainer");
-        if distance <= Probe::TOLERANCE { Ok(()) } else { Err(LlamaError::Probe(distance)) }
+        tracing::debug!(distance, "{}'s probe against that in the trainer", W::NAME);
+        if distance <= Probe::TOLERANCE { Ok(()) } else { Err(BatchingError::Probe(W::NAME, distance)) }
     }
 }

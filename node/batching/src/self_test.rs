@@ -2,8 +2,7 @@
 //! for matrices are wrong without any error (llama.cpp's issues 25734 and 28637). So batches of several sizes must give
 //! the log-probabilities that single tokens do.
 
-use crate::LlamaError;
-use crate::messages::{Chunk, Edit, Output, Sizes};
+use crate::{BatchingError, Chunk, Edit, Output, Sizes};
 use starling_compute::Probe;
 use std::ops::Range;
 
@@ -24,8 +23,8 @@ pub(crate) fn scoring(slot: usize, tokens: &[u32], range: Range<usize>) -> Chunk
 pub(crate) fn run(
     tokens: &[u32],
     sizes: Sizes,
-    mut pass: impl FnMut(Vec<Edit>, Vec<Chunk>) -> Result<Vec<f32>, LlamaError>,
-) -> Result<Vec<Edit>, LlamaError> {
+    mut pass: impl FnMut(Vec<Edit>, Vec<Chunk>) -> Result<Vec<f32>, BatchingError>,
+) -> Result<Vec<Edit>, BatchingError> {
     let mut edits = Vec::new();
     let mut score = |count: usize, first_text: usize, prefill: usize| {
         let mut sequences = vec![Vec::new(); count];
@@ -36,15 +35,15 @@ pub(crate) fn run(
             sequences.iter_mut().zip(rows.chunks(range.len())).for_each(|(all, new)| all.extend_from_slice(new));
         }
         edits.extend((0..count).map(|slot| Edit::Truncate { slot, len: 0 }));
-        Ok::<_, LlamaError>(sequences)
+        Ok::<_, BatchingError>(sequences)
     };
     let alone = (0..TEXTS).map(|text| score(1, text, 1)).collect::<Result<Vec<_>, _>>()?.concat();
     for sequences in SEQUENCES.map(|count| count.min(sizes.slots).min(sizes.cache_tokens / (2 * LEN))) {
         let together = score(sequences, 0, LEN)?;
         let nats = together.iter().zip(alone.iter().cycle()).map(|(a, b)| Probe::distance(a, b)).fold(0.0, f32::max);
-        tracing::debug!(sequences, nats, "llama.cpp's batch against single tokens");
+        tracing::debug!(sequences, nats, "a batch against single tokens");
         if nats > Probe::TOLERANCE {
-            return Err(LlamaError::SelfTest { sequences, nats });
+            return Err(BatchingError::SelfTest { sequences, nats });
         }
     }
     Ok(edits)
@@ -55,7 +54,7 @@ mod tests {
     use super::*;
 
     /// On a device whose error depends on the number of rows and on the row.
-    fn outcome(error: fn(usize, usize) -> f32) -> Result<Vec<Edit>, LlamaError> {
+    fn outcome(error: fn(usize, usize) -> f32) -> Result<Vec<Edit>, BatchingError> {
         run(&Probe::tokens(1000), Sizes { cache_tokens: 256, pass_tokens: 512, slots: 16 }, |_, chunks| {
             let rows: Vec<_> = chunks.iter().flat_map(|chunk| &chunk.tokens).collect();
             Ok(rows.iter().enumerate().map(|(row, token)| error(rows.len(), row) - **token as f32).collect())
@@ -66,7 +65,7 @@ mod tests {
     fn wrong_rows_are_found_in_prefills_and_in_decode_steps() {
         assert_eq!(outcome(|rows, _| if rows > 8 { 0.1 } else { 0.0 }).unwrap().len(), 16);
         let in_decode = outcome(|rows, row| f32::from((rows, row) == (10, 9)));
-        assert!(matches!(in_decode, Err(LlamaError::SelfTest { sequences: 10, .. })));
-        assert!(matches!(outcome(|_, row| f32::from(row >= 64)), Err(LlamaError::SelfTest { sequences: 16, .. })));
+        assert!(matches!(in_decode, Err(BatchingError::SelfTest { sequences: 10, .. })));
+        assert!(matches!(outcome(|_, row| f32::from(row >= 64)), Err(BatchingError::SelfTest { sequences: 16, .. })));
     }
 }

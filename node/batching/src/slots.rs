@@ -1,6 +1,6 @@
-//! The prefix cache: which tokens each of llama.cpp's sequences holds. A slot keeps them after its completion has ended.
+//! The prefix cache: which tokens each of the worker's slots holds. A slot keeps them after its completion has ended.
 
-use crate::messages::Edit;
+use crate::Edit;
 
 #[derive(Clone, Debug, Default)]
 struct Slot {
