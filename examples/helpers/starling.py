@@ -23,11 +23,13 @@ An existing agent with clients and a model of its own runs within `with episode.
 from __future__ import annotations
 
 import base64
+import collections
 import contextlib
 import contextvars
 import dataclasses
 import enum
 import functools
+import http.client
 import importlib.util
 import inspect
 import io
@@ -40,8 +42,7 @@ import time
 import traceback
 import types
 import typing
-import urllib.error
-import urllib.request
+import urllib.parse
 import uuid
 from collections.abc import Callable, Collection, Iterator, Sequence
 from typing import Any, Literal, Protocol
@@ -53,6 +54,12 @@ if typing.TYPE_CHECKING:
 # An answer may wait for a server; the node ends what takes too long by itself.
 _ANSWER_TIME_MAX_S = 3600
 _TRIES = 4
+# A default step has so many episodes. A sandbox allows twice as many connections, so idle ones never take them all.
+_IDLE_CONNECTIONS_MAX = 128
+# The node closes an idle connection after 75 s, which must not coincide with a request.
+_CONNECTION_IDLE_MAX_S = 30
+# The node takes in a request of this length at once, whether or not it needs the body.
+_SHORT_REQUEST_BYTES_MAX = 4096
 _TOKEN_LIMIT_CODES = ("episode_max_tokens", "episode_too_long", "context_length_exceeded")
 _TOOL_TEXT_MAX = 1_000_000
 _TOOL_IMAGE_BYTES_MAX = 16 << 20
@@ -222,17 +229,8 @@ class Episode:
         Append that message to `messages` unchanged, so that the next call continues its tokens.
         `fields` are other fields of the request, such as `tools`. Sampling parameters are best left to the job.
         """
-        request = urllib.request.Request(
-            f"{self.base_url}/chat/completions",
-            json.dumps({"model": self.model, "messages": messages, **_with_defaults(self, messages, fields)}).encode(),
-            {
-                "Authorization": f"Bearer {self.api_key}",
-                "Content-Type": "application/json",
-                # A repetition gets the first one's answer.
-                "Idempotency-Key": str(uuid.uuid4()),
-            },
-        )
-        choice = json.loads(_post(request))["choices"][0]
+        body = {"model": self.model, "messages": messages, **_with_defaults(self, messages, fields)}
+        choice = _request(self, "/chat/completions", json.dumps(body).encode())["choices"][0]
         message = Message(choice["message"])
         message.finish_reason = choice.get("finish_reason", "")
         return message
@@ -263,7 +261,7 @@ class Episode:
 
         The messages have the form of OpenAI's chat completions, with `tool_calls` and the tools' results.
         """
-        messages = _about(self)["messages"]
+        messages = _request(self, "/episode")["messages"]
         if messages is None:
             raise ValueError("expected a conversation of at most 16 MiB as the episode's newest prompt, got plain text or a longer one")
         return messages
@@ -311,10 +309,6 @@ def _with_defaults(episode: Episode, messages: list[dict], fields: dict[str, Any
     return merged
 
 
-def _about(episode: Episode) -> dict[str, Any]:
-    return json.loads(_post(urllib.request.Request(f"{episode.base_url}/episode", headers={"Authorization": f"Bearer {episode.api_key}"})))
-
-
 @dataclasses.dataclass(eq=False)
 class _Redirect:
     """One `with episode.redirect()`."""
@@ -323,7 +317,7 @@ class _Redirect:
     exclude: frozenset[str]
 
     def __post_init__(self) -> None:
-        self._known: list[str] = _about(self.episode)["models"]
+        self._known: list[str] = _request(self.episode, "/episode")["models"]
 
     def model_for(self, name: str) -> str:
         if name in self._known:
@@ -770,17 +764,85 @@ def _in_event_loop(awaitable: Any, timeout: float | None = None) -> Future[Any]:
     return future
 
 
-def _post(request: urllib.request.Request) -> bytes:
+class _Connection:
+    """An HTTP connection that later requests of its `owner` use again. It never repeats a request, and uses no proxy."""
+
+    # Each operation of a deque is atomic, so there is no lock that a fork could inherit. A connection that it drops closes itself.
+    idle: collections.deque[_Connection] = collections.deque(maxlen=_IDLE_CONNECTIONS_MAX)
+
+    def __init__(self, owner: object, url: str, default_key: str = "") -> None:
+        parts = urllib.parse.urlsplit(url)
+        self._http = (http.client.HTTPSConnection if parts.scheme == "https" else http.client.HTTPConnection)(parts.netloc)
+        self._owner, self._prefix, self._default_key = owner, parts.path, default_key
+        self._used = time.monotonic()
+
+    def __del__(self) -> None:
+        if hasattr(self, "_http"):
+            self._http.close()
+
+    @classmethod
+    def kept(cls, owner: object) -> _Connection | None:
+        """Takes an idle connection that the node has not closed."""
+        for connection in reversed(cls.idle.copy()):
+            if connection._owner != owner:
+                continue
+            # Another thread may have taken it, and the node may have reset it.
+            with contextlib.suppress(ValueError, OSError):
+                cls.idle.remove(connection)
+                connection._http.sock.setblocking(False)
+                try:
+                    connection._http.sock.recv(1)
+                except BlockingIOError:
+                    if time.monotonic() - connection._used < _CONNECTION_IDLE_MAX_S:
+                        return connection
+        return None
+
+    def request(
+        self, path: str, body: bytes | None, key: str | None, timeout_s: float, headers: dict[str, str] | None = None
+    ) -> tuple[http.client.HTTPResponse, bytes]:
+        """Posts `body`, or gets `path` if there is none. Afterwards the connection belongs to the next caller of `kept`."""
+        headers = {"Authorization": f"Bearer {key or self._default_key}", "Content-Type": "application/json", **(headers or {})}
+        # Head and body go in one write, because the node closes a connection on which it has answered before the body came.
+        parts: list[bytes] = []
+        self._http.send = parts.append  # type: ignore[method-assign,assignment]
+        try:
+            self._http.request("GET" if body is None else "POST", self._prefix + path, body, headers)
+            if self._http.sock is None:
+                self._http.timeout = timeout_s
+                self._http.connect()
+            self._http.sock.settimeout(timeout_s)
+            self._http.sock.sendall(b"".join(parts))
+            response = self._http.getresponse()
+            content = response.read()
+        except BaseException:
+            self._http.close()
+            raise
+        may_be_unread = response.status >= 400 and sum(map(len, parts)) > _SHORT_REQUEST_BYTES_MAX
+        parts.clear()
+        if not response.will_close and not may_be_unread:
+            self._used = time.monotonic()
+            self.idle.append(self)
+        return response, content
+
+
+if sys.platform != "win32":
+    # Two processes on one connection would read each other's responses.
+    os.register_at_fork(after_in_child=_Connection.idle.clear)
+
+
+def _request(episode: Episode, path: str, body: bytes | None = None) -> Any:
+    # A repetition gets the first one's answer.
+    headers = {} if body is None else {"Idempotency-Key": str(uuid.uuid4())}
     for tried in range(1, _TRIES + 1):
         pause_s = 0.25 * 2**tried
         try:
-            with urllib.request.urlopen(request, timeout=_ANSWER_TIME_MAX_S) as answer:
-                return answer.read()
-        except urllib.error.HTTPError as error:
-            text = error.read().decode(errors="replace")
-            if tried == _TRIES or (error.code < 500 and error.code not in (408, 429)):
-                raise ModelError(error.code, text) from None
-            pause_s = float(error.headers.get("Retry-After") or pause_s)
+            connection = _Connection.kept(episode.base_url) or _Connection(episode.base_url, episode.base_url)
+            response, content = connection.request(path, body, episode.api_key, _ANSWER_TIME_MAX_S, headers)
+            if response.status < 300:
+                return json.loads(content)
+            if tried == _TRIES or (response.status < 500 and response.status not in (408, 429)):
+                raise ModelError(response.status, content.decode(errors="replace"))
+            pause_s = float(response.headers.get("Retry-After") or pause_s)
         except OSError:
             if tried == _TRIES:
                 raise

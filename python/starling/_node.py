@@ -14,13 +14,13 @@ import subprocess
 import sys
 import tempfile
 import time
-import urllib.error
 import urllib.parse
 import urllib.request
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
+from ._agent import _Connection
 from ._errors import Error, error_in, notify
 from ._scripts import Scripts
 
@@ -80,21 +80,22 @@ class Node:
         """Posts `body`, or gets `path` if there is none. The default key is the admin token."""
         data = None if body is None else json.dumps(body).encode()
         try:
-            # A node that was restarted may have another port.
-            address = json.loads((self.data / "node.json").read_text())["http"]
-            key = key or (self.data / "admin.token").read_text().strip()
-            _bypass_proxy(address)
-            request = urllib.request.Request(address + path, data, {"Authorization": f"Bearer {key}", "Content-Type": "application/json"})
-            with urllib.request.urlopen(request, timeout=timeout_s) as response:
-                return json.load(response)
-        except urllib.error.HTTPError as error:
-            message, code = error.read().decode(errors="replace"), None
-            with contextlib.suppress(ValueError, LookupError, TypeError):
-                refusal = json.loads(message)["error"]
-                message, code = refusal["message"], refusal.get("code")
-            raise Refused(error.code, message, code) from None
+            response, content = (_Connection.kept(self) or self._new_connection()).request(path, data, key, timeout_s)
         except (OSError, http.client.HTTPException) as error:
             raise Refused(503, f"the node on {self.data} does not answer: {error}") from None
+        if response.status < 300:
+            return json.loads(content)
+        message, code = content.decode(errors="replace"), None
+        with contextlib.suppress(ValueError, LookupError, TypeError):
+            refusal = json.loads(message)["error"]
+            message, code = refusal["message"], refusal.get("code")
+        raise Refused(response.status, message, code)
+
+    def _new_connection(self) -> _Connection:
+        """A node that was restarted may have another port and token, but it has none of the old connections."""
+        address = json.loads((self.data / "node.json").read_text())["http"]
+        _bypass_proxy(address)
+        return _Connection(self, address, (self.data / "admin.token").read_text().strip())
 
     def insist(self, path: str, body: Any = None, key: str | None = None) -> Any:
         """A `request` that is repeated while the node or the mesh is unavailable."""
@@ -259,7 +260,7 @@ def program() -> str:
 
 
 def _bypass_proxy(address: str) -> None:
-    """Keeps the node's keys and prompts from a proxy. It takes the environment to reach the SDKs that agents use."""
+    """Keeps the SDKs that agents use from sending the node's keys and prompts to a proxy."""
     host = urllib.parse.urlsplit(address).hostname or ""
     proxies = urllib.request.getproxies()
     if proxies.keys() & {"http", "all"} and not urllib.request.proxy_bypass(host):

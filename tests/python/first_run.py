@@ -79,13 +79,13 @@ LOOPS = {
 def recorded_requests():
     """The bodies of all requests for completions."""
 
-    def request(url, data=None, *rest):
-        if url.endswith("completions"):
-            bodies.append(json.loads(data))
-        return real(url, data, *rest)
+    def request(connection, path, body, *rest):
+        if path.endswith("completions"):
+            bodies.append(json.loads(body))
+        return real(connection, path, body, *rest)
 
-    bodies, real = [], _node.urllib.request.Request
-    with mock.patch("urllib.request.Request", request):
+    bodies, real = [], _node._Connection.request
+    with mock.patch.object(_node._Connection, "request", request):
         yield bodies
 
 
