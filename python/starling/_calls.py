@@ -3,8 +3,12 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
+import functools
 import inspect
+import os
 import queue
+import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -12,9 +16,51 @@ from concurrent.futures import CancelledError, Future, wait
 from typing import Any, TypeVar
 
 from ._agent import _current_redirect, _in_event_loop
+from ._errors import Notices
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
+
+_SLOW_TOOL_S = 60
+_THREAD_IDLE_MAX_S = 60
+# The inbox of each thread that waits for work. The last one is taken first, so that needless threads end.
+_idle_threads: list[queue.SimpleQueue[Callable[[], None]]] = []
+if sys.platform != "win32":
+    os.register_at_fork(after_in_child=_idle_threads.clear)
+
+
+def in_thread(function: Callable[..., Result], *arguments: Any) -> Future[Result]:
+    """Starts a call at once, on an idle thread or a new one. Unlike those of an executor, these threads do not delay an exit."""
+
+    def run() -> None:
+        if future.set_running_or_notify_cancel():
+            try:
+                future.set_result(function(*arguments))
+            except BaseException as error:
+                future.set_exception(error)
+
+    future: Future[Result] = Future()
+    try:
+        inbox = _idle_threads.pop()
+    except IndexError:
+        inbox = queue.SimpleQueue()
+        threading.Thread(target=_work, args=[inbox], name="starling-worker", daemon=True).start()
+    inbox.put(run)
+    return future
+
+
+def _work(inbox: queue.SimpleQueue[Callable[[], None]]) -> None:
+    while True:
+        try:
+            # An episode must not see the context variables of the one before it.
+            contextvars.Context().run(inbox.get(timeout=_THREAD_IDLE_MAX_S))
+        except queue.Empty:
+            # If the inbox has just been taken, its work is on the way.
+            with contextlib.suppress(ValueError):
+                _idle_threads.remove(inbox)
+                return
+        else:
+            _idle_threads.append(inbox)
 
 
 class Caller:
@@ -24,6 +70,21 @@ class Caller:
         # TRL calls reward functions one at a time on the main thread, so they may use signals and need no locks.
         self.turn = threading.Semaphore()
         self._waiting: queue.SimpleQueue[tuple[Callable[[], Any], Future[Any]]] = queue.SimpleQueue()
+        # The name of the tool that has the turn, and the time of its start.
+        self._tool: tuple[str, float] | None = None
+        self._notices = Notices()
+
+    def run_tool(self, name: str, call: Callable[[], None]) -> None:
+        self._tool = (name, time.monotonic())
+        try:
+            call()
+        finally:
+            self._tool = None
+
+    def tell_slow_tool(self) -> None:
+        if (tool := self._tool) and time.monotonic() - tool[1] > _SLOW_TOOL_S:
+            remedy = "if your tools are thread-safe, set `tool_timeout`"
+            self._notices.add(f"the tool `{tool[0]}` has blocked all episodes for {_SLOW_TOOL_S} s; {remedy}")
 
     def submit(self, function: Callable[[], Any]) -> Future[Any]:
         future: Future[Any] = Future()
@@ -87,31 +148,25 @@ class Calls:
         with self.slot(self._caller.turn):
             return function()
 
+    def tool_in_caller(self, name: str, call: Callable[[], None]) -> None:
+        self.in_caller(functools.partial(self._caller.run_tool, name, call))
+
     def awaited(self, value: Any) -> Any:
         """The result of an awaitable, or any other value as it is."""
         return self._result(_in_event_loop(value)) if inspect.isawaitable(value) else value
 
     def each(self, function: Callable[[Item], Result], items: Sequence[Item], waits_for_all: bool = False) -> list[Result]:
-        """Calls `function` on a thread for each item. Unlike those of an executor, these threads do not delay an exit.
+        """Calls `function` on a thread for each item. With `waits_for_all`, an exception is raised only once all calls have ended."""
 
-        With `waits_for_all`, an exception is raised only once all calls have ended.
-        """
-
-        def run(item: Item, future: Future[Result]) -> None:
+        def run(item: Item) -> Result:
             _current_redirect.set(None)
-            if future.set_running_or_notify_cancel():
-                try:
-                    with self._counting(1):
-                        future.set_result(function(item))
-                except BaseException as error:
-                    future.set_exception(error)
+            with self._counting(1):
+                return function(item)
 
         if len(items) == 1:
             return [function(items[0])]
-        futures: list[Future[Result]] = [Future() for _ in items]
         with self._counting(-1):
-            for pair in zip(items, futures):
-                threading.Thread(target=run, args=pair, name="starling-episode", daemon=True).start()
+            futures = [in_thread(run, item) for item in items]
             while waits_for_all and not self.is_closed and wait(futures, 0.2).not_done:
                 pass
             return [self._result(future) for future in futures]

@@ -9,10 +9,11 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from typing import Any
 
 from ._agent import Episode, ModelError, Unavailable, _current_redirect, _result_fields
-from ._calls import Caller, Calls
+from ._calls import Caller, Calls, in_thread
 from ._errors import EpisodeError, Error, Notices, without_numbers
 from ._failures import FailurePolicy
 from ._leases import ABORT_TIME_MAX_S, Worker
@@ -83,28 +84,26 @@ class Episodes:
         # An outage must not use up the notices of the user's own errors and timeouts.
         self._counted = Notices()
         self._limits = Notices()
-        self._leasing = self._spawn("leases", self._lease)
-        self._spawn("keep-alive", self._keep_alive)
-        self._spawn("watchdog", self._watch)
+        self._leasing = self._spawn(self._lease)
+        self._spawn(self._keep_alive)
+        self._spawn(self._watch)
 
     def close(self) -> None:
         """Gives the open episodes back, so that others can run them at once. Their agents fail at their next call."""
         self._closed.set()
-        self._leasing.join(ABORT_TIME_MAX_S)
+        wait([self._leasing], ABORT_TIME_MAX_S)
         for attempt in self._attempts():
             self._release(attempt)
         self._worker.close()
 
-    def _spawn(self, name: str, function: Callable[..., None], *arguments: Any) -> threading.Thread:
+    def _spawn(self, function: Callable[..., None], *arguments: Any) -> Future[None]:
         def run() -> None:
             try:
                 function(*arguments)
             except Exception as error:  # Without this thread, the script would wait for ever.
                 self.failure = self.failure or error
 
-        thread = threading.Thread(target=run, name=f"starling-{name}", daemon=True)
-        thread.start()
-        return thread
+        return in_thread(run)
 
     def _attempts(self) -> list[_Attempt]:
         with self._ended:
@@ -144,7 +143,7 @@ class Episodes:
             attempt = _Attempt(leases, Calls(self._caller, limit_s < math.inf), limit_s)
             with self._ended:
                 self._open.add(attempt)
-            self._spawn("episode", self._run, attempt)
+            self._spawn(self._run, attempt)
 
     def _keep_alive(self) -> None:
         while not self._closed.wait(_KEEP_ALIVE_EVERY_S):
@@ -159,6 +158,7 @@ class Episodes:
             interval = min([_WATCH_EVERY_S, *(attempt.limit_s / 10 for attempt in self._attempts())])
             if self._closed.wait(interval):
                 return
+            self._caller.tell_slow_tool()
             self._note_suspension()
             self._watched = _Moment.now()
             attempts = [attempt for attempt in self._attempts() if time.monotonic() - attempt.begun >= interval]
@@ -173,7 +173,7 @@ class Episodes:
                 if attempt.calls.active_threads > sum(own_waits):
                     attempt.used_s += interval
                 if (not own_waits or attempt.used_s >= attempt.limit_s) and attempt.decided.acquire(blocking=False):
-                    self._spawn("abandon", self._time_out if own_waits else self._drop_revoked, attempt)
+                    self._spawn(self._time_out if own_waits else self._drop_revoked, attempt)
 
     def _note_suspension(self) -> None:
         if self._watched.idle_s() > _WATCH_EVERY_S + _GAP_MAX_S:

@@ -25,7 +25,6 @@ EnvironmentFactory = Union[Callable[[], Any], Mapping[str, Callable[[], Any]]]
 
 # The prompt of a row that has none. The environment's `reset` adds the task to it.
 EMPTY_PROMPT = [{"role": "user", "content": ""}]
-_SLOW_TOOL_S = 60
 
 
 class _Pool:
@@ -149,17 +148,7 @@ class _ScriptLoop(_ToolLoop):
         self._notices = use.notices
 
     def execute(self, name: str, call: Callable[[], None]) -> None:
-        def watched() -> None:
-            notice = f"the tool `{name}` has blocked all episodes for {_SLOW_TOOL_S} s; if your tools are thread-safe, set `tool_timeout`"
-            timer = threading.Timer(_SLOW_TOOL_S, self._notices.add, [notice])
-            timer.daemon = True
-            timer.start()
-            try:
-                call()
-            finally:
-                timer.cancel()
-
-        self._calls.in_caller(watched)
+        self._calls.tool_in_caller(name, call)
 
     def report(self, name: str, error: BaseException) -> None:
         kind = type(error).__name__
