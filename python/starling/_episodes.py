@@ -23,6 +23,7 @@ from ._solver import AgentSolver, Solver, WeightedResult
 Lease = dict[str, Any]
 
 _ASK_EVERY_S = 0.05
+_ASK_AGAIN_MIN_S = 0.005
 _WATCH_EVERY_S = 1
 # The node drops an episode after 15 minutes without a sign of life, and a tool call may take longer.
 _KEEP_ALIVE_EVERY_S = 60
@@ -79,6 +80,7 @@ class Episodes:
         self._worker = Worker(node)
         self._open: set[_Attempt] = set()
         self._ended = threading.Condition()
+        self._last_end = -math.inf
         self._closed = threading.Event()
         self._retries = Notices()
         # An outage must not use up the notices of the user's own errors and timeouts.
@@ -119,6 +121,7 @@ class Episodes:
         attempt.calls.close()
         with self._ended:
             self._open.discard(attempt)
+            self._last_end = time.monotonic()
             self._ended.notify()
 
     def _lease(self) -> None:
@@ -133,7 +136,7 @@ class Episodes:
                 # A job that is queued or over is not found; the iteration notices its end, and a lost node.
                 if error.status not in (404, *_TRANSIENT_STATUSES):
                     raise
-                self._closed.wait(_ASK_EVERY_S)
+                self._pause_leasing()
                 continue
             leases = [first, *({**first, **own} for own in first.get("rest_of_group", ()))]
             if self._closed.is_set():
@@ -144,6 +147,14 @@ class Episodes:
             with self._ended:
                 self._open.add(attempt)
             self._spawn(self._run, attempt)
+
+    def _pause_leasing(self) -> None:
+        """The last open episode may complete a step. Asking more often at first keeps the delay after a short step short too."""
+        with self._ended:
+            if self._open:
+                self._ended.wait_for(lambda: not self._open, _ASK_EVERY_S)
+                return
+        self._closed.wait(min(max((time.monotonic() - self._last_end) / 8, _ASK_AGAIN_MIN_S), _ASK_EVERY_S))
 
     def _keep_alive(self) -> None:
         while not self._closed.wait(_KEEP_ALIVE_EVERY_S):
