@@ -21,6 +21,7 @@ from ._errors import Notices, notify
 _ROWS_MAX = 30_000_000
 _LEN_BYTES_MAX = 32 << 30
 _FIRST_REPORT_AFTER_S = 3
+_BATCH_ROWS = 256
 _ENDLESS = "all rows are read before the job begins, so end an endless stream with `.take(n)` or `itertools.islice(rows, n)`"
 
 
@@ -31,6 +32,9 @@ def iterable(rows: Any) -> Iterable[Any]:
     # One of polars gives its columns.
     if hasattr(rows, "iter_rows") and hasattr(rows, "columns"):
         return rows.iter_rows(named=True)
+    # A dataset converts a batch far faster than its rows one by one. But a format may change a batch, and images would fill the memory.
+    if type(rows).__module__ == "datasets.arrow_dataset" and not rows.format["type"] and "Image(" not in repr(rows.features):
+        return (dict(zip(batch, values)) for batch in rows.iter(_BATCH_ROWS) for values in zip(*batch.values()))
     return _images.undecoded(rows)
 
 

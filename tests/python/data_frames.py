@@ -2,12 +2,14 @@
 
 import shutil
 import subprocess
+from unittest import mock
 
 import datasets
 import pandas
 import polars
 from harness import acceptance, starling
 from small_jobs import NODE, Case
+from starling import _rows
 
 ROWS = [{"Prompt": f"{number}+1", "answer": f"is {number + 1}"} for number in range(12)]
 CHATS = [{**row, "Prompt": [{"role": "user", "content": row["Prompt"]}]} for row in ROWS]
@@ -47,6 +49,15 @@ class DataFrames(Case):
 
     def test_conversations(self):
         self.check(CHATS, refused=["pandas.json", "pandas.csv", "datasets.csv"])
+
+    def test_a_dataset_is_read_in_batches_with_the_same_rows(self):
+        whole = datasets.Dataset.from_list([{**CHATS[0], "number": number or None} for number in range(600)])
+        for dataset in (whole, whole.shuffle(seed=1), whole.select([]), whole.with_format(columns=["number"])):
+            expected = list(dataset)
+            with mock.patch.object(datasets.Dataset, "__iter__", None):
+                self.assertEqual(list(_rows.iterable(dataset)), expected)
+        transformed = whole.with_transform(lambda batch: {"size": [len(batch["number"])] * len(batch["number"])})
+        self.assertEqual(list(_rows.iterable(transformed)), list(transformed))
 
     def test_r(self):
         self.out.mkdir()
