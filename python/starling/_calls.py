@@ -6,6 +6,7 @@ import contextlib
 import contextvars
 import functools
 import inspect
+import math
 import os
 import queue
 import sys
@@ -107,12 +108,13 @@ class Caller:
 class Calls:
     """The calls of one episode, or of one group. After `close`, whatever waits here raises `CancelledError`."""
 
-    def __init__(self, caller: Caller, has_timeout: bool) -> None:
+    def __init__(self, caller: Caller, limit_s: float) -> None:
+        self.caller, self.limit_s = caller, limit_s
         self.is_closed = False
+        # Whether a call that was shared with other groups may still run.
+        self.has_abandoned_call = False
         # The threads that wait neither for a slot nor for each other.
         self.active_threads = 1
-        self._caller = caller
-        self._has_timeout = has_timeout
         self._slots: list[threading.Semaphore] = []
         self._lock = threading.Lock()
 
@@ -143,17 +145,22 @@ class Calls:
 
     def in_caller(self, function: Callable[[], Any]) -> Any:
         """Calls one function at a time. With a timeout it stays on this thread, because the caller's cannot be abandoned."""
-        if not self._has_timeout:
-            return self._result(self._caller.submit(function))
-        with self.slot(self._caller.turn):
+        if self.limit_s == math.inf:
+            return self._result(self.caller.submit(function))
+        with self.slot(self.caller.turn):
             return function()
 
     def tool_in_caller(self, name: str, call: Callable[[], None]) -> None:
-        self.in_caller(functools.partial(self._caller.run_tool, name, call))
+        self.in_caller(functools.partial(self.caller.run_tool, name, call))
 
     def awaited(self, value: Any) -> Any:
         """The result of an awaitable, or any other value as it is."""
         return self._result(_in_event_loop(value)) if inspect.isawaitable(value) else value
+
+    def shared_result(self, future: Future[Result]) -> Result:
+        """Waits for a call that serves other groups too. Any of them may make it slow, so a time limit does not count the wait."""
+        with self._counting(0 if self.limit_s == math.inf else -1):
+            return self._result(future)
 
     def each(self, function: Callable[[Item], Result], items: Sequence[Item], waits_for_all: bool = False) -> list[Result]:
         """Calls `function` on a thread for each item. With `waits_for_all`, an exception is raised only once all calls have ended."""

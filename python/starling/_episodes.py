@@ -143,7 +143,7 @@ class Episodes:
                 self._abort_all(leases, "its Python process stopped running episodes")
                 return
             limit_s = min(self._policy.timeout or math.inf, first["time_limit_s"] or math.inf)
-            attempt = _Attempt(leases, Calls(self._caller, limit_s < math.inf), limit_s)
+            attempt = _Attempt(leases, Calls(self._caller, limit_s), limit_s)
             with self._ended:
                 self._open.add(attempt)
             self._spawn(self._run, attempt)

@@ -37,6 +37,8 @@ class Loop:
 
     reward: RewardFunction | Sequence[RewardFunction] | None = None
     reward_weights: Sequence[float] | None = None
+    # It says what the functions can take, so it comes with them, and the job does not remember it.
+    batch_rewards: bool = False
     agent: Agent | None = None
     environment: Callable[[], Environment] | None = None
     tools: Tools | None = None
@@ -55,6 +57,10 @@ class Loop:
         self.policy()
         if self.concurrency is not None and self.concurrency < 1:
             raise ValueError(f"concurrency: expected at least 1, got {self.concurrency}")
+        if self.batch_rewards not in (True, False, None):
+            raise TypeError(f"batch_rewards: expected True or False, got {self.batch_rewards!r:.80}")
+        if self.batch_rewards and self.reward is None:
+            raise TypeError("with `batch_rewards`, expected `reward`, got none")
         if self.environment is not None and (self.agent is not None or self.reward is not None):
             raise TypeError(f"expected either `environment` or `{'reward' if self.agent is None else 'agent'}`, got both")
         _json_object("chat_template_kwargs", self.chat_template_kwargs)
@@ -96,7 +102,7 @@ class Loop:
         if agent is None:
             if reward is None:
                 return None
-            return Rewards(reward, self.reward_weights, self.concurrency, fields, tool_use)
+            return Rewards(reward, self.reward_weights, self.concurrency, fields, tool_use, self.batch_rewards)
         if reward is not None or self.reward_weights is not None:
             raise TypeError("expected either `agent` or `reward` with its weights, got both")
         if not callable(agent):

@@ -12,12 +12,14 @@ import re
 import statistics
 import sys
 import threading
+import time
 import types
 from collections.abc import Callable, Sequence
 from typing import Any
 
 from . import _images
 from ._agent import Episode, Result
+from ._batches import Batches
 from ._calls import Calls
 from ._completions import BadPrompt, Completion, complete
 from ._errors import EpisodeError, Notices
@@ -29,6 +31,9 @@ RewardFunction = Callable[..., Any]
 
 # Each completion that is sampled has a thread and a connection.
 _SAMPLED_DEFAULT_MAX = 1024
+# `batch_rewards` is suggested once the calls have been so many, and have taken so long and most of the time.
+_SLOW_CALLS_MIN = 16
+_SLOW_CALLS_MIN_S = 3
 
 
 @dataclasses.dataclass
@@ -43,7 +48,15 @@ class _Score:
     """NaN stands for `None`, as in TRL."""
 
     reward: float
+    # What the whole call has logged, and the number of its completions.
     logged: list[tuple[str, float]]
+    call_size: int
+
+
+@dataclasses.dataclass(frozen=True)
+class _Group:
+    task: dict[str, Any]
+    completions: list[Completion]
 
 
 class Rewards:
@@ -54,6 +67,7 @@ class Rewards:
         concurrency: int | None,
         fields: RequestFields,
         tool_use: ToolUse | None = None,
+        is_batched: bool = False,
     ) -> None:
         listed = list(functions) if isinstance(functions, (list, tuple)) else [functions]
         weights = [1.0] * len(listed) if weights is None else weights
@@ -80,9 +94,14 @@ class Rewards:
         self._scoring = threading.Semaphore(self._concurrency)
         self._limit_sampling(self._concurrency)
         self._notices, self._skipped = Notices(), Notices()
+        self._batches: Batches[_Group, list[list[_Score]]] | None = Batches() if is_batched and listed else None
+        self._begun: float | None = None
+        self._call_count, self._calls_s = 0, 0.0
 
     def expect_steps_of(self, episodes: int) -> None:
         """A GPU samples a whole step almost as fast as a part of it. Call this before any episode runs."""
+        if self._batches:
+            self._batches.full_size = episodes
         if self._samples_whole_steps and episodes > self._concurrency:
             most = max(self._concurrency, min(_SAMPLED_DEFAULT_MAX, _open_files_max() // 3))
             if episodes > most:
@@ -99,12 +118,15 @@ class Rewards:
 
     def solve(self, node: Node, calls: Calls, episodes: list[Episode]) -> list[Any]:
         """For each episode the weighted sum of the rewards, and each of them as a metric."""
+        self._begun = self._begun or time.monotonic()
         with contextlib.ExitStack() as after_scoring:
             if self._has_environments:
                 # A group is scored with all its environments, so two groups that each had a part would wait for each other.
                 with calls.slot(self._reserving):
                     for _ in episodes[: self._concurrency]:
                         after_scoring.enter_context(calls.slot(self._environments))
+            if self._batches:
+                after_scoring.enter_context(self._batches.expecting(calls))
             return self._solve(node, calls, [self._fields.given_to(episode) for episode in episodes], after_scoring)
 
     def _solve(self, node: Node, calls: Calls, episodes: list[Episode], after_scoring: contextlib.ExitStack) -> list[Any]:
@@ -124,20 +146,25 @@ class Rewards:
         if not self.takes_groups:
             self.examples.append(Example(completions[0].prompt, completions[0].value, None))
             return [_with_tool_run(Result(0.0), completion) for completion in completions]
-        if len(episodes) == 1 and first.purpose == "train":
+        if len(episodes) == 1 and first.purpose == "train" and not self._batches:
             self._notices.add("reward functions are called with one completion at a time, because this node has no invitation")
         task = first.task
         if isinstance(completions[0].prompt, list) and _images.has_parts(completions[0].prompt):
             task = _images.decoded(task)
             completions = [dataclasses.replace(completion, prompt=_images.decoded(completion.prompt)) for completion in completions]
         functions = list(self._functions)
-        by_function = [self._scores(calls, function, task, completions) for function in functions]
+        if self._batches:
+            # A call has one set of columns and one form of prompts, and what it logs goes into one curve.
+            alike = (first.set, first.purpose, frozenset(task), type(completions[0].value))
+            by_function = self._batches.scores(calls, self._scores, _Group(task, completions), alike, len(completions))
+        else:
+            (by_function,) = self._scores(calls, [_Group(task, completions)])
         kind = type(completions[0].environment)
         if kind in self._rewarding_classes:
             functions.append(_Function(kind.__name__, kind.get_reward, 1.0))
             by_function.append(calls.each(functools.partial(_environment_score, calls), completions))
         results = [
-            self._with_logged(_with_tool_run(self._result(first, functions, scores), completion), scores, len(completions))
+            self._with_logged(_with_tool_run(self._result(first, functions, scores), completion), scores)
             for completion, scores in zip(completions, zip(*by_function))
         ]
         self.examples.append(Example(completions[0].prompt, completions[0].value, results[0].reward))
@@ -153,7 +180,7 @@ class Rewards:
         # None is the functions' choice, so the job's `limit_reward` must not replace it.
         return Result(None, metrics, end="done")
 
-    def _with_logged(self, result: Result, scores: Sequence[_Score], group_size: int) -> Result:
+    def _with_logged(self, result: Result, scores: Sequence[_Score]) -> Result:
         """Adds the mean of the values that any function has logged under a name, and this episode's share of their number."""
         values: dict[str, list[float]] = {}
         for name, value in (entry for score in scores for entry in score.logged):
@@ -164,27 +191,52 @@ class Rewards:
             else:
                 values.setdefault(name, []).append(value)
         means = {name: statistics.fmean(own) for name, own in values.items()}
-        weights = {name: len(own) / group_size for name, own in values.items()}
+        weights = {name: len(own) / scores[0].call_size for name, own in values.items()}
         return WeightedResult(result.reward, {**result.metrics, **means}, result.end, result.mask, weights)
 
-    def _scores(self, calls: Calls, function: _Function, task: dict[str, Any], completions: list[Completion]) -> list[_Score]:
+    def _scores(self, calls: Calls, groups: list[_Group]) -> list[list[list[_Score]]]:
+        """The scores by group, function and completion, from one call of each function."""
+        by_function = [iter(self._call(calls, function, groups)) for function in self._functions]
+        return [[[next(scores) for _ in group.completions] for scores in by_function] for group in groups]
+
+    def _call(self, calls: Calls, function: _Function, groups: list[_Group]) -> list[_Score]:
         def log_metric(name: str, value: float) -> None:
             logged.append((name, float(value)))
 
         def log_extra(column: str, values: Any) -> None:
             self._notices.add(f"log_extra: the column `{column}` is not stored, because episodes keep only numbers; use `log_metric`")
 
+        def timed() -> Any:
+            begun = time.monotonic()
+            result = function.call(**arguments)
+            self._note_call(time.monotonic() - begun)
+            return result
+
         logged: list[tuple[str, float]] = []
-        row = {name: value for name, value in task.items() if name not in ("prompt", "completion")}
+        completions = [completion for group in groups for completion in group.completions]
+        rows = []
+        for group in groups:
+            row = {name: value for name, value in group.task.items() if name not in ("prompt", "completion")}
+            rows += [{**row, "prompts": it.prompt, "completions": it.value, "completion_ids": it.ids} for it in group.completions]
         # A function may change its arguments, which the next one must not see.
-        rows = [copy.deepcopy({**row, "prompts": it.prompt, "completions": it.value, "completion_ids": it.ids}) for it in completions]
+        rows = [copy.deepcopy(row) for row in rows]
         arguments: dict[str, Any] = {name: [row[name] for row in rows] for name in rows[0]}
         arguments.update(trainer_state=self.state, log_metric=log_metric, log_extra=log_extra)
         if completions[0].environment is not None:
             arguments["environments"] = [completion.environment for completion in completions]
         with calls.slot(self._scoring):
-            result = call_of_user(calls, f"the reward function {function.name}", functools.partial(function.call, **arguments))
-        return [_Score(reward, logged) for reward in _rewards(function.name, result, len(completions))]
+            result = call_of_user(calls, f"the reward function {function.name}", timed)
+        return [_Score(reward, logged, len(rows)) for reward in _rewards(function.name, result, len(rows))]
+
+    def _note_call(self, seconds: float) -> None:
+        """An `async` function returns at once. Its calls overlap, so batches would save little."""
+        self._call_count += 1
+        self._calls_s += seconds
+        if self._batches or self._begun is None or self._call_count < _SLOW_CALLS_MIN or self._calls_s < _SLOW_CALLS_MIN_S:
+            return
+        if (share := self._calls_s / (time.monotonic() - self._begun)) > 0.5:
+            remedy = "If they score each completion by itself and are faster on many at once, pass `batch_rewards=True`"
+            self._notices.add(f"reward functions take {min(share, 1):.0%} of the job's time, with a call for each group. {remedy}", "slow")
 
 
 def _open_files_max() -> int:
@@ -199,7 +251,7 @@ def _open_files_max() -> int:
 def _environment_score(calls: Calls, completion: Completion) -> _Score:
     name = f"{type(completion.environment).__name__}.get_reward"
     (reward,) = _rewards(name, [call_of_user(calls, name, completion.environment.get_reward)], 1)
-    return _Score(reward, [])
+    return _Score(reward, [], 1)
 
 
 def _with_tool_run(result: Result, completion: Completion) -> Result:

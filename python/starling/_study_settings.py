@@ -28,7 +28,7 @@ _TUNABLE_FORMULAS = tuple(INPUTS)
 # Evaluations sample with the job's `sampling` too.
 _OF_SCORES = ("reward", "reward_weights", "agent", "environment", "episode", "judges", "heldout", "test", "evaluate", "sampling", "seed")
 # They say how this machine runs episodes, and may differ when a study goes on.
-_OF_MACHINE = ("concurrency", "episode_timeout", "max_error_rate", "data", "node_options")
+_OF_MACHINE = ("batch_rewards", "concurrency", "episode_timeout", "max_error_rate", "data", "node_options")
 # Dynamic sampling spends up to four more steps' worth of episodes on a step.
 _REPLACING_FACTOR = 5
 

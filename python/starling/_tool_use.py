@@ -86,7 +86,7 @@ class ToolUse:
 
         def reuse() -> None:
             # An abandoned call may still change its environment.
-            if not loop.has_abandoned_call and not calls.is_closed:
+            if not (loop.has_abandoned_call or calls.has_abandoned_call or calls.is_closed):
                 pool.idle.put(environment)
 
         try:

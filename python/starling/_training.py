@@ -55,6 +55,7 @@ def train(
     teacher: Model | TeacherSettings | Literal[False] | None = None,
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
     reward_weights: Sequence[float] | None = None,
+    batch_rewards: bool = False,
     agent: Agent | None = None,
     environment: Callable[[], Environment] | None = None,
     tools: Tools | None = None,
@@ -89,6 +90,7 @@ def train(
             the model learns from the teacher only.
         reward: One or several reward functions as TRL calls them, for tasks with a column `prompt`.
         reward_weights: The weight of each reward function.
+        batch_rewards: Gives each reward function all waiting groups in one call, in place of one group. The job does not remember it.
         agent: In place of `reward`, a function or coroutine function that takes an `Episode` and returns its reward.
         environment: In place of `agent`, a class or function that makes an `Environment` for each episode. It needs no `tasks`.
         tools: Functions that the model may call before `reward` scores the conversation, as in TRL.
@@ -277,6 +279,7 @@ def attach(
     *,
     reward: RewardFunction | Sequence[RewardFunction] | None = None,
     reward_weights: Sequence[float] | None = REMEMBERED,
+    batch_rewards: bool = False,
     agent: Agent | None = None,
     environment: Callable[[], Environment] | None = None,
     tools: Tools | None = None,

@@ -452,6 +452,7 @@ class _EpisodeArguments(TypedDict, total=False):
     teacher: Union[Model, TeacherSettings, None]
     reward: Union[Callable[..., Any], Sequence[Callable[..., Any]], None]
     reward_weights: Optional[Sequence[float]]
+    batch_rewards: bool
     agent: Optional[Callable[..., Any]]
     environment: Optional[Callable[[], Any]]
     tools: Optional[Sequence[Any]]
