@@ -9,10 +9,11 @@ import math
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import Future, wait
 from typing import Any
 
 from ._agent import Episode, ModelError, Unavailable, _current_redirect, _result_fields
-from ._calls import Caller, Calls
+from ._calls import Caller, Calls, in_thread
 from ._errors import EpisodeError, Error, Notices, without_numbers
 from ._failures import FailurePolicy
 from ._leases import ABORT_TIME_MAX_S, Worker
@@ -22,6 +23,7 @@ from ._solver import AgentSolver, Solver, WeightedResult
 Lease = dict[str, Any]
 
 _ASK_EVERY_S = 0.05
+_ASK_AGAIN_MIN_S = 0.005
 _WATCH_EVERY_S = 1
 # The node drops an episode after 15 minutes without a sign of life, and a tool call may take longer.
 _KEEP_ALIVE_EVERY_S = 60
@@ -78,33 +80,32 @@ class Episodes:
         self._worker = Worker(node)
         self._open: set[_Attempt] = set()
         self._ended = threading.Condition()
+        self._last_end = -math.inf
         self._closed = threading.Event()
         self._retries = Notices()
         # An outage must not use up the notices of the user's own errors and timeouts.
         self._counted = Notices()
         self._limits = Notices()
-        self._leasing = self._spawn("leases", self._lease)
-        self._spawn("keep-alive", self._keep_alive)
-        self._spawn("watchdog", self._watch)
+        self._leasing = self._spawn(self._lease)
+        self._spawn(self._keep_alive)
+        self._spawn(self._watch)
 
     def close(self) -> None:
         """Gives the open episodes back, so that others can run them at once. Their agents fail at their next call."""
         self._closed.set()
-        self._leasing.join(ABORT_TIME_MAX_S)
+        wait([self._leasing], ABORT_TIME_MAX_S)
         for attempt in self._attempts():
             self._release(attempt)
         self._worker.close()
 
-    def _spawn(self, name: str, function: Callable[..., None], *arguments: Any) -> threading.Thread:
+    def _spawn(self, function: Callable[..., None], *arguments: Any) -> Future[None]:
         def run() -> None:
             try:
                 function(*arguments)
             except Exception as error:  # Without this thread, the script would wait for ever.
                 self.failure = self.failure or error
 
-        thread = threading.Thread(target=run, name=f"starling-{name}", daemon=True)
-        thread.start()
-        return thread
+        return in_thread(run)
 
     def _attempts(self) -> list[_Attempt]:
         with self._ended:
@@ -120,6 +121,7 @@ class Episodes:
         attempt.calls.close()
         with self._ended:
             self._open.discard(attempt)
+            self._last_end = time.monotonic()
             self._ended.notify()
 
     def _lease(self) -> None:
@@ -134,17 +136,25 @@ class Episodes:
                 # A job that is queued or over is not found; the iteration notices its end, and a lost node.
                 if error.status not in (404, *_TRANSIENT_STATUSES):
                     raise
-                self._closed.wait(_ASK_EVERY_S)
+                self._pause_leasing()
                 continue
             leases = [first, *({**first, **own} for own in first.get("rest_of_group", ()))]
             if self._closed.is_set():
                 self._abort_all(leases, "its Python process stopped running episodes")
                 return
             limit_s = min(self._policy.timeout or math.inf, first["time_limit_s"] or math.inf)
-            attempt = _Attempt(leases, Calls(self._caller, limit_s < math.inf), limit_s)
+            attempt = _Attempt(leases, Calls(self._caller, limit_s), limit_s)
             with self._ended:
                 self._open.add(attempt)
-            self._spawn("episode", self._run, attempt)
+            self._spawn(self._run, attempt)
+
+    def _pause_leasing(self) -> None:
+        """The last open episode may complete a step. Asking more often at first keeps the delay after a short step short too."""
+        with self._ended:
+            if self._open:
+                self._ended.wait_for(lambda: not self._open, _ASK_EVERY_S)
+                return
+        self._closed.wait(min(max((time.monotonic() - self._last_end) / 8, _ASK_AGAIN_MIN_S), _ASK_EVERY_S))
 
     def _keep_alive(self) -> None:
         while not self._closed.wait(_KEEP_ALIVE_EVERY_S):
@@ -159,6 +169,7 @@ class Episodes:
             interval = min([_WATCH_EVERY_S, *(attempt.limit_s / 10 for attempt in self._attempts())])
             if self._closed.wait(interval):
                 return
+            self._caller.tell_slow_tool()
             self._note_suspension()
             self._watched = _Moment.now()
             attempts = [attempt for attempt in self._attempts() if time.monotonic() - attempt.begun >= interval]
@@ -173,7 +184,7 @@ class Episodes:
                 if attempt.calls.active_threads > sum(own_waits):
                     attempt.used_s += interval
                 if (not own_waits or attempt.used_s >= attempt.limit_s) and attempt.decided.acquire(blocking=False):
-                    self._spawn("abandon", self._time_out if own_waits else self._drop_revoked, attempt)
+                    self._spawn(self._time_out if own_waits else self._drop_revoked, attempt)
 
     def _note_suspension(self) -> None:
         if self._watched.idle_s() > _WATCH_EVERY_S + _GAP_MAX_S:
