@@ -116,6 +116,8 @@ impl Python {
             command.env("CUDA_VISIBLE_DEVICES", gpus.join(","));
         }
         command.env("OMP_NUM_THREADS", placement.threads.to_string()).env("HOME", self.home());
+        // A sampler and a trainer share the cores, so their idle threads must soon stop spinning.
+        command.env("GOMP_SPINCOUNT", "10000").env("KMP_BLOCKTIME", "1");
         // vLLM compiles kernels with programs of its environment, such as ninja.
         let paths = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
         let own = self.program.parent().map(Path::to_owned);

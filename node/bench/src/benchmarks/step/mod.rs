@@ -12,6 +12,7 @@ use anyhow::Context;
 pub(super) use args::StepArgs;
 pub(super) use node::{Node, Step};
 use starling_api::BadInput;
+use starling_external::EngineChoice;
 use std::path::Path;
 use trl::Trl;
 use workload::Workload;
@@ -85,18 +86,24 @@ impl Bench<'_> {
         let increases = |totals: &[f64]| totals.windows(2).map(|pair| pair[1] - pair[0]).collect::<Vec<_>>();
         let their_peak = trl.as_ref().map(|trl| trl.process.peak_gib()).transpose()?;
         let rest = |s: &Step| s.committed_s - s.generated_s - seconds(s.metrics.train_ms + s.metrics.replicate_ms);
-        Ok(vec![
+        let mut rows = vec![
             of_steps("whole step", "s", |s| s.served_s, Some(|s| s.whole_s)),
             of_steps("generation", "s", |s| s.generated_s, Some(|s| s.generation_s)),
             of_steps("training", "s", |s| seconds(s.metrics.train_ms), Some(|s| s.whole_s - s.generation_s)),
             of_steps("publishing the weights", "s", |s| seconds(s.metrics.replicate_ms), None),
             of_steps("storing episodes and committing", "s", rest, None),
             of_steps("loading the new weights", "s", |s| s.served_s - s.committed_s, None),
-            row("CPU time, with background work", "s", &increases(&our_cpu), &increases(&their_cpu)),
-            row("peak resident memory", "GiB", &[node.process.peak_gib()?], their_peak.as_slice()),
             of_steps("tokens", "tokens", |s| number(s.metrics.tokens), Some(|s| s.tokens)),
             of_steps("trained tokens", "tokens", |s| number(s.metrics.trained_tokens), Some(|s| s.trained_tokens)),
-        ])
+        ];
+        // Other engines compute in processes that are not measured.
+        if matches!(self.args.size.engine, EngineChoice::Auto | EngineChoice::Builtin) && self.args.size.engine_python.is_none() {
+            rows.extend([
+            row("CPU time, with background work", "s", &increases(&our_cpu), &increases(&their_cpu)),
+            row("peak resident memory", "GiB", &[node.process.peak_gib()?], their_peak.as_slice()),
+            ]);
+        }
+        Ok(rows)
     }
 }
 

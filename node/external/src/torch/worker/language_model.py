@@ -23,6 +23,8 @@ from prefix_tree import PrefixTree
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 # Logits that are computed at a time: 256 MiB in f32.
 CHUNK_LOGITS = 1 << 26
+# On a CPU, tensors of this size come from the heap, while larger ones are mapped and zeroed anew for each operation.
+CPU_CHUNK_LOGITS = 1 << 22
 # The logit of a token that a grammar does not allow. Minus infinity would make the entropy NaN.
 MASKED_LOGIT = -1e9
 # Names of the layers that choose or weigh experts.
@@ -229,6 +231,9 @@ class LanguageModel:
 
     def _chunks(self, batch: Pass) -> list[slice]:
         rows = max(1, CHUNK_LOGITS // self.config.vocab_size)
+        # A trained output layer would add up its whole gradient for each chunk.
+        if self.device.type == "cpu" and self.adapters:
+            rows = min(rows, max(64, CPU_CHUNK_LOGITS // self.config.vocab_size))
         return [slice(start, start + rows) for start in range(0, len(batch.targets), rows)]
 
     def _logprobs(self, batch: Pass, chunk: slice, states: torch.Tensor) -> torch.Tensor:

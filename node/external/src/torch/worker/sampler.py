@@ -2,6 +2,7 @@
 
 import functools
 import gc
+import timeit
 from collections.abc import Callable
 from typing import Any
 
@@ -19,6 +20,26 @@ from language_model import DTYPES, LanguageModel, load, read_config
 from sequences import Chunk, Sequences
 
 transformers.AttentionInterface.register("sdpa", sequences.attend)
+
+
+class OneDnnLinear(torch.nn.Linear):
+    def forward(self, values: torch.Tensor) -> torch.Tensor:
+        return torch.ops.mkldnn._linear_pointwise(values, self.weight, self.bias, "none", [], "")
+
+
+def choose_products(model: LanguageModel) -> None:
+    """For the few rows of a decode step, oneDNN takes two thirds of the time of PyTorch's usual product on some CPUs."""
+    layers = [it for it in model.language_modules if type(it) is torch.nn.Linear and it.weight.dtype == torch.float32]
+    if model.device.type != "cpu" or not torch.backends.mkldnn.is_available():
+        return
+    trials = [(layer, torch.ones(16, layer.in_features)) for layer in sorted(layers, key=lambda it: it.weight.shape)[::8]]
+
+    def seconds(kind: Any) -> float:
+        return min(timeit.repeat(lambda: [kind.forward(*trial) for trial in trials], number=1, repeat=3))
+
+    if seconds(OneDnnLinear) < seconds(torch.nn.Linear):
+        for layer in layers:
+            layer.__class__ = OneDnnLinear
 
 
 def adapted(forward: Callable[[torch.Tensor], torch.Tensor], a: torch.Tensor, b: torch.Tensor, scale: float, values: torch.Tensor) -> Any:
@@ -51,6 +72,7 @@ class Sampler:
         if is_int4:
             model = int4.load(config, names, self.device, DTYPES[dtype])
         self.linear_layers = {piece.names[0]: model.module.get_submodule(name) for name, piece in pieces.items() if piece}
+        choose_products(model)
         self.abilities = stacks, goes_back = self.abilities or cache_check.abilities(model, probe, vocab_size)
         self.slots = Sequences(model, stacks)
         devices.limit(self.device, memory_bytes)
