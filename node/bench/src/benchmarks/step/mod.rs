@@ -97,10 +97,12 @@ impl Bench<'_> {
             of_steps("trained tokens", "tokens", |s| number(s.metrics.trained_tokens), Some(|s| s.trained_tokens)),
         ];
         // Other engines compute in processes that are not measured.
-        if matches!(self.args.size.engine, EngineChoice::Auto | EngineChoice::Builtin) && self.args.size.engine_python.is_none() {
+        if matches!(self.args.size.engine, EngineChoice::Auto | EngineChoice::Builtin)
+            && self.args.size.engine_python.is_none()
+        {
             rows.extend([
-            row("CPU time, with background work", "s", &increases(&our_cpu), &increases(&their_cpu)),
-            row("peak resident memory", "GiB", &[node.process.peak_gib()?], their_peak.as_slice()),
+                row("CPU time, with background work", "s", &increases(&our_cpu), &increases(&their_cpu)),
+                row("peak resident memory", "GiB", &[node.process.peak_gib()?], their_peak.as_slice()),
             ]);
         }
         Ok(rows)
