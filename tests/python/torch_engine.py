@@ -62,7 +62,7 @@ class Scripts(Jobs):
         model = tiny("lfm2")
         job = self.train(model=model, tasks=ROWS, reward=by_chance, steps=2, trainer={"lora": {"rank": 4}})
         self.assertEqual(len(list(job)), 2)
-        self.assert_told(r"PyTorch 2.\d+ on the CPU in (f32|bf16) \(bf16 takes .*\), as the built-in engine does not know its family")
+        self.assert_told(r"PyTorch 2.\d+ on the CPU in (f32|bf16) \(bf16 takes .*\), as the built-in engine does not know this family")
         self.assertEqual([step.number for step in starling.resume(job, steps=1, reward=by_chance, **NODE)], [3])
         subprocess.run([sys.executable, REPOSITORY / "tests/python/load_export.py", model, job.export(self.out)], check=True)
         self.assertRegex(doctor("--model", f"m={model}", "--verbose", STARLING_SCRIPT_PYTHON=sys.executable), "serving m, .* the sampler takes")

@@ -3,11 +3,15 @@
 import collections
 import contextlib
 import io
+import os
 import pathlib
 import sys
 import tempfile
 import unittest
 import warnings
+
+# As for the node's workers. transformers would otherwise fetch kernels for a GPU.
+os.environ.update(HF_HUB_OFFLINE="1", USE_HUB_KERNELS="0")
 
 import safetensors.torch
 import tiny_families
@@ -153,7 +157,7 @@ class Families(unittest.TestCase):
             sequences = sample(started)
             self.assertLess(mismatch(sequences, step(started_trainer(path, None)[0], sequences)), 1e-4)
             transformers.GPT2Model.forward = lambda *words, cache=None, **more: forward(*words, **more)
-            with self.assertRaisesRegex(Unsupported, "agree with passes without it, but they differ by"):
+            with self.assertRaisesRegex(Unsupported, "must agree, but they differ by"):
                 started_sampler(path)
 
     def test_the_check_is_as_strict_in_bf16(self):
@@ -255,4 +259,6 @@ class Devices(unittest.TestCase):
                     started.adapt(2.0, random_adapters(*started_trainer(path, LORA)))
                 with torch.no_grad():
                     self.assertNotIn("they fail", cache_check.difference(started.slots, PROBE, family == "llama") or "")
-                self.assertEqual(started.compute([], [{"slot": 1, "tokens": [5], "outputs": 1}])[1].device.type, "cuda")
+                started.compute([], [{"slot": slot, "tokens": PROBE[:slot], "outputs": 0} for slot in (5, 9)])
+                logits = started.compute([], [{"slot": slot, "tokens": [5], "outputs": 1} for slot in (5, 9)])[1]
+                self.assertEqual((logits.device.type, logits.dtype, logits.shape), ("cuda", torch.bfloat16, (2, VOCAB_SIZE)))

@@ -46,7 +46,7 @@ impl Architecture {
                 let remedy = node.engine.without_torch.as_deref().unwrap_or(torch::ADVICE);
                 format!(
                     "the built-in engine cannot train this {kind} model: the job waits for a server with PyTorch. To train \
-                     it here, stop the node first: {remedy}"
+                     it here, install that and restart the node: {remedy}"
                 )
             }));
             warnings.extend(shape.has_experts.then(|| {

@@ -55,7 +55,7 @@ impl TorchEngine {
     /// Why it has such a model.
     #[must_use]
     pub fn reason(&self) -> &'static str {
-        if self.options.takes_all { "--engine torch says so" } else { "the built-in engine does not know its family" }
+        if self.options.takes_all { "--engine torch says so" } else { "the built-in engine does not know this family of models" }
     }
 
     /// The device, once [`Self::choose`] has found it.
@@ -80,7 +80,7 @@ impl TorchEngine {
         })?;
         if let Some(gpu) = known_gpu.as_ref().filter(|_| device.gpu.is_none() && asked == "auto") {
             device.warning.get_or_insert_with(|| {
-                format!("this build of PyTorch leaves {gpu} unused: install one for it from pytorch.org/get-started")
+                format!("this build of PyTorch leaves {gpu} unused: uninstall it, install a build for that GPU from pytorch.org/get-started, and restart the node")
             });
         }
         tracing::info!("found {device}");

@@ -45,7 +45,7 @@ def abilities(model: LanguageModel, probe: list[int], vocab_size: int) -> tuple[
     if not why:
         return True, goes_back
     if cause := difference(alone, probe, goes_back=False):
-        raise Unsupported(f"expected passes with transformers' cache to agree with passes without it, but {cause}")
+        raise Unsupported(f"its results with and without transformers' cache must agree, but {cause}; use another model, or vLLM")
     print(f"starling warns: sequences of this model are decoded one at a time, which is slow, and not in batches: {why}")
     return False, False
 
