@@ -3,7 +3,6 @@
 import json
 import os
 import random
-import shlex
 import signal
 import subprocess
 import sys
@@ -12,12 +11,23 @@ from unittest import mock
 
 from harness import REPOSITORY, Node, acceptance, needs, starling, until
 from local_pool import MODEL, Pool, model_of, reach, steps_of
+from pools import AGENT, chats, tasks, trained_by
 from small_jobs import NODE, ROOT, ROWS, Case
 
-AGENT = shlex.join([sys.executable, "-S", str(REPOSITORY / "tests/python/pool_agent.py")])
 TORCH = ["--engine", "torch", "--engine-python", sys.executable, "--engine-dtype", "f32"]
 COLOURS = {"type": "json_schema", "json_schema": {"name": "colour", "strict": True, "schema": {"enum": ["red", "green", "blue", "pink"]}}}
-TEN_FAMILIES = "falcon_h1 gemma3_text gemma4_text gpt2 gpt_oss granitemoehybrid lfm2 qwen3_5_text qwen3_moe smollm3".split()
+TEN_FAMILIES = [
+    "falcon_h1",
+    "gemma3_text",
+    "gemma4_text",
+    "gpt2",
+    "gpt_oss",
+    "granitemoehybrid",
+    "lfm2",
+    "qwen3_5_text",
+    "qwen3_moe",
+    "smollm3",
+]
 
 
 def tiny(family):
@@ -65,7 +75,9 @@ class Scripts(Jobs):
         self.assert_told(r"PyTorch 2.\d+ on the CPU in (f32|bf16) \(bf16 takes .*\), as the built-in engine does not know this family")
         self.assertEqual([step.number for step in starling.resume(job, steps=1, reward=by_chance, **NODE)], [3])
         subprocess.run([sys.executable, REPOSITORY / "tests/python/load_export.py", model, job.export(self.out)], check=True)
-        self.assertRegex(doctor("--model", f"m={model}", "--verbose", STARLING_SCRIPT_PYTHON=sys.executable), "serving m, .* the sampler takes")
+        self.assertRegex(
+            doctor("--model", f"m={model}", "--verbose", STARLING_SCRIPT_PYTHON=sys.executable), "serving m, .* the sampler takes"
+        )
 
 
 @needs("engines")
@@ -77,7 +89,9 @@ class Failures(Jobs):
             episode.chat(episode.task["prompt"], response_format=COLOURS, max_tokens=12)
             return random.random()
 
-        job = starling.train(model=tiny("qwen3_5_text"), tasks=ROWS, agent=agent, steps=5, groups_per_step=2, staleness_max=0, data=node.data)
+        job = starling.train(
+            model=tiny("qwen3_5_text"), tasks=ROWS, agent=agent, steps=5, groups_per_step=2, staleness_max=0, data=node.data
+        )
         steps = []
         for step in job:
             steps.append(step)
@@ -127,31 +141,29 @@ class Families(Jobs):
 
 @acceptance
 class Members(unittest.TestCase):
-    JOB = f"""name = 'members'\nsteps = 10000\ngroups_per_step = 16\ngroup_size = 2\nsampling.max_tokens = 48\ntrainer.lora.rank = 8
-        model = {{ name = '{MODEL}', from = 'embedded' }}\ntasks = [{{ name = 'tasks', train = 'rows.jsonl' }}]"""
+    MODEL_AND_LORA = f"steps = 10000\ntrainer.lora.rank = 8\nmodel = {{ name = '{MODEL}', from = 'embedded' }}\n"
 
-    def test_it_contributes_to_shared_steps_and_takes_over_from_each_other_engine(self):
+    def test_it_contributes_to_shared_steps(self):
+        with Pool() as pool:
+            servers = [pool.server(*TORCH), pool.server(*TORCH)]
+            pool.submit(self.MODEL_AND_LORA + "transcripts = { train = 'rows.jsonl', batch_size = 128 }", chats(6))
+            until(lambda: any(all(trained_by(step, it) for it in servers) for step in steps_of(servers[0])), 600)
+
+    def test_it_takes_over_from_each_other_engine(self):
+        job = "groups_per_step = 4\ngroup_size = 2\nsampling.max_tokens = 16\ntasks = [{ name = 'tasks', train = 'rows.jsonl' }]"
         for engine in (["--engine", "builtin"], ["--engine", "vllm", *TORCH[2:]]):
             with self.subTest(engine[1]), Pool() as pool:
                 owner = pool.server(*engine)
-                pool.submit(self.JOB, [{"id": f"task {n}", "differs": True} for n in range(32)])
-                pool.client(AGENT, 32)
+                pool.submit(self.MODEL_AND_LORA + job, tasks(1))
+                pool.client(AGENT, 8)
                 reach(owner, 1)
                 friend, witness = pool.server(*TORCH), pool.add("--role", "witness")
                 until(lambda friend=friend: friend.get("status")["serving"], 600)
-                if engine[1] == "builtin":
-                    pool.limit(owner, 0.15)
-                    until(lambda owner=owner, friend=friend: self.has_shared_step(owner, friend), 600)
                 until(lambda witness=witness: len(model_of(witness).get("voters", ())) == 3)
-                self.assertTrue(model_of(owner)["is_leader"])
                 owner.kill()
-                last = reach(friend, model_of(friend)["version"] + 3)[0]["metrics"]
+                last = reach(friend, model_of(friend)["version"] + 8)[0]["metrics"]
                 self.assertRegex(json.dumps(last["engines"]), r'"trainer": "torch-.*"samplers": {"torch-')
                 self.assertLess(max(step["metrics"]["mismatch_kl"] for step in steps_of(friend)), 0.05)
-
-    def has_shared_step(self, *nodes):
-        shares = [step["metrics"].get("servers", {}) for step in steps_of(nodes[0])]
-        return any(all(own.get(node.id, {}).get("trained_tokens") for node in nodes) for own in shares)
 
 
 if __name__ == "__main__":

@@ -55,7 +55,11 @@ impl TorchEngine {
     /// Why it has such a model.
     #[must_use]
     pub fn reason(&self) -> &'static str {
-        if self.options.takes_all { "--engine torch says so" } else { "the built-in engine does not know this family of models" }
+        if self.options.takes_all {
+            "--engine torch says so"
+        } else {
+            "the built-in engine does not know this family of models"
+        }
     }
 
     /// The device, once [`Self::choose`] has found it.

@@ -47,7 +47,9 @@ impl TorchEnvironment {
         for package @ (name, ..) in PACKAGES {
             let version = description.versions.get(name);
             if !version.is_some_and(|version| is_within(version, package)) {
-                found.push(version.map_or_else(|| format!("no {name}"), |version| format!("the unsupported {name} {version}")));
+                found.push(
+                    version.map_or_else(|| format!("no {name}"), |version| format!("the unsupported {name} {version}")),
+                );
                 wanted.push(requirement(package));
             }
         }
