@@ -154,7 +154,8 @@ class Members(unittest.TestCase):
         for engine in (["--engine", "builtin"], ["--engine", "vllm", *TORCH[2:]]):
             with self.subTest(engine[1]), Pool() as pool:
                 owner = pool.server(*engine)
-                pool.submit(self.MODEL_AND_LORA + job, tasks(1))
+                # Stale samples would add to the mismatch.
+                pool.submit(f"{self.MODEL_AND_LORA}staleness_max = 0\n{job}", tasks(1))
                 pool.client(AGENT, 8)
                 reach(owner, 1)
                 friend, witness = pool.server(*TORCH), pool.add("--role", "witness")
@@ -163,7 +164,7 @@ class Members(unittest.TestCase):
                 owner.kill()
                 last = reach(friend, model_of(friend)["version"] + 8)[0]["metrics"]
                 self.assertRegex(json.dumps(last["engines"]), r'"trainer": "torch-.*"samplers": {"torch-')
-                self.assertLess(max(step["metrics"]["mismatch_kl"] for step in steps_of(friend)), 0.05)
+                self.assertLess(max(step["metrics"]["mismatch_kl"] for step in steps_of(friend)), 1e-4)
 
 
 if __name__ == "__main__":

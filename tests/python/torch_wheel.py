@@ -86,7 +86,7 @@ class RealModels(unittest.TestCase):
 
     def completion(self, address, model, seed):
         body = json.dumps({"model": model, "prompt": "Once upon a time", "max_tokens": 32, "seed": seed, "temperature": 1}).encode()
-        request = urllib.request.Request(f"http://{address}/v1/completions", body, {"Content-Type": "application/json"})
+        request = urllib.request.Request(f"{address}/v1/completions", body, {"Content-Type": "application/json"})
         with urllib.request.urlopen(request) as response:
             return json.load(response)["choices"][0]["text"]
 

@@ -270,7 +270,7 @@ mod tests {
             (["--engine-python", "/no/such/python"], "expected a Python interpreter"),
         ] {
             let (_folder, target, _) = target(&options);
-            let found = look(&target);
+            let found: Vec<_> = look(&target).into_iter().chain(crate::torch::look(&target)).collect();
             assert_eq!(ids(&found), ["engine-fails"]);
             assert!([advice, "will not start"].iter().all(|part| format!("{found:?}").contains(part)), "{found:?}");
         }

@@ -6,8 +6,9 @@ use crate::config::agent_name::agent_name;
 use serde_json::Value;
 use std::net::{IpAddr, SocketAddr};
 
-/// Fields with texts of episodes and of judges, output of agents, and addresses. A test has every other text classified.
-const HIDDEN: [&str; 19] = [
+/// Fields with texts of episodes and of judges, output of agents, addresses and paths. A test has every other text
+/// classified.
+const HIDDEN: [&str; 20] = [
     "Compare",
     "Rubric",
     "address",
@@ -27,6 +28,7 @@ const HIDDEN: [&str; 19] = [
     "texts",
     "timelines",
     "tokens",
+    "without_torch",
 ];
 /// Stands in texts for what is hidden.
 const MARK: &str = "(hidden)";
