@@ -170,3 +170,18 @@ Rank.start = start
         assert!((theirs.grad_norm / ours.grad_norm - 1.0).abs() < 1e-3, "{ours:?} {theirs:?}");
     }
 }
+
+#[test]
+fn a_trainer_on_the_cpu_gives_back_the_tensors_that_it_has_freed() {
+    // Left to itself, glibc takes blocks from the heap once it has unmapped a larger one, and keeps those below the last.
+    let patch = "
+import psutil
+torch.ones(6 << 20)
+before, tensors = psutil.Process().memory_info().rss, [torch.ones(4 << 20) for _ in range(16)]
+del tensors[:-1]
+assert psutil.Process().memory_info().rss - before < 64 << 20
+";
+    let directory = tempfile::tempdir().unwrap();
+    let Some(start) = patched(directory.path(), patch, TrainerConfig::default()) else { return };
+    TorchTrainer::start(start).unwrap();
+}

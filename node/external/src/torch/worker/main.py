@@ -4,6 +4,7 @@ The standard input of a further rank is a socket to rank 0. A remote rank has no
 """
 
 import argparse
+import ctypes
 import json
 import os
 import socket
@@ -12,6 +13,9 @@ import sys
 from typing import NoReturn
 
 import wire
+
+# glibc's option for the size from which a block is mapped, and given back when it is freed.
+M_MMAP_THRESHOLD = -3
 
 
 def take_standard_input() -> socket.socket:
@@ -36,6 +40,15 @@ def limit_fragmentation() -> None:
     """
     if "PYTORCH_ALLOC_CONF" not in os.environ:
         os.environ.setdefault("PYTORCH_CUDA_ALLOC_CONF", "max_split_size_mb:128")
+
+
+def map_large_tensors() -> None:
+    """On the heap, the holes between a pass's tensors double the trainer's memory, and the process keeps all of it after the step.
+
+    With huge pages, mapping each tensor anew takes no longer.
+    """
+    os.environ.setdefault("THP_MEM_ALLOC_ENABLE", "1")
+    ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2 << 20)
 
 
 def address(text: str) -> tuple[str, int]:
@@ -69,6 +82,8 @@ def main() -> None:
 
         print(json.dumps(devices.choose(options.devices[0], options.choose or None)))
         return
+    if sys.platform == "linux" and options.devices[0] == "cpu" and not options.sample:
+        map_large_tensors()
     if options.join or options.follow:
         follow(options)
     node = wire.StandardStreams()

@@ -1,14 +1,9 @@
 """FSDP2: each rank has some rows of every parameter, and a layer is gathered only while it computes."""
 
-import ctypes
-
 import torch
 
 from calls import Unsupported
 from language_model import LanguageModel
-
-# glibc's option for the size from which a block is mapped, and given back when it is freed.
-M_MMAP_THRESHOLD = -3
 
 
 def local(tensor: torch.Tensor) -> torch.Tensor:
@@ -32,9 +27,6 @@ def shard(model: LanguageModel, device: torch.device) -> None:
 
     if not model.layers:
         raise Unsupported("expected a model with decoder layers that transformers marks as such, got none; train it on one GPU")
-    if device.type == "cpu":
-        # On the heap, the holes that gathered layers leave between the gradients would take a third more memory.
-        ctypes.CDLL(None).mallopt(M_MMAP_THRESHOLD, 2 << 20)
     mesh = init_device_mesh(device.type, (torch.distributed.get_world_size(),))
     # The parameters of a vision tower are empty here.
     ignored = set(model.module.parameters()) - model.language_parameters().keys()
