@@ -8,7 +8,7 @@ macro_rules! files {
     ($($name:literal),*) => { [$(($name, include_str!(concat!("worker/", $name)))),*] };
 }
 
-const FILES: [(&str, &str); 24] = files![
+const FILES: [(&str, &str); 25] = files![
     "main.py",
     "adamw.py",
     "cache_check.py",
@@ -22,6 +22,7 @@ const FILES: [(&str, &str); 24] = files![
     "image_inputs.py",
     "int4.py",
     "language_model.py",
+    "logprobs.py",
     "memory.py",
     "prefix_tree.py",
     "rank.py",

@@ -140,10 +140,14 @@ fn loading_can_be_stopped_and_refuses_a_checkpoint_that_lacks_a_layer() {
     assert!(matches!(loading.join().unwrap(), Err(TrainError::Stopped)));
 }
 
-/// A GPU checks its fused kernels at the start. The first of these is wrong, and the second breaks in a step.
+/// A GPU checks its fused kernels at the start. The first two of these are wrong, and the third breaks in a step.
 #[test]
 fn fused_kernels_that_differ_or_fail_leave_their_work_to_plain_pytorch() {
-    for (ranks, fault) in [(1, "return 1.5 * layer(*args, **kwargs)"), (2, "assert args[0].shape[1] == 192")] {
+    for (ranks, fault) in [
+        (1, "return 1.5 * layer(*args, **kwargs)"),
+        (1, "if args[0].dim() == 2: return 1.5 * layer(*args)"),
+        (2, "assert args[0].dim() == 2 or args[0].shape[1] == 192"),
+    ] {
         let patch = format!(
             "
 def compiled(layer, **_):

@@ -70,20 +70,24 @@ fn a_trainer_whose_packed_samples_see_each_other_pads_them() {
     assert!(theirs.tokens_shared == 0 && (theirs.grad_norm / ours.grad_norm - 1.0).abs() < 1e-3, "{ours:?} {theirs:?}");
 }
 
-#[test]
-fn flex_attention_computes_what_sdpa_does_and_leaves_its_work_to_it_when_it_fails() {
+fn run_script(name: &str) {
     let directory = tempfile::tempdir().unwrap();
     let Some(python) = crate::common::python(directory.path()) else { return };
-    let mut compare = python.command(&CPU);
-    let output = compare.arg("-B").arg(repository().join("tests/python/packed_attention.py")).output().unwrap();
+    let output = python.command(&CPU).arg("-B").arg(repository().join("tests/python").join(name)).output().unwrap();
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
 }
 
 #[test]
+fn flex_attention_computes_what_sdpa_does_and_leaves_its_work_to_it_when_it_fails() {
+    run_script("packed_attention.py");
+}
+
+#[test]
+fn compiled_log_probabilities_are_right_and_move_few_bytes() {
+    run_script("fused_logprobs.py");
+}
+
+#[test]
 fn a_gradient_that_is_read_while_offloaded_returns_to_the_device() {
-    let directory = tempfile::tempdir().unwrap();
-    let Some(python) = crate::common::python(directory.path()) else { return };
-    let mut check = python.command(&CPU);
-    let output = check.arg("-B").arg(repository().join("tests/python/offloaded_gradient.py")).output().unwrap();
-    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    run_script("offloaded_gradient.py");
 }

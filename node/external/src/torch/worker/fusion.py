@@ -1,4 +1,4 @@
-"""Fused kernels for a model's layers on a GPU: those of `torch.compile`, and those of packages such as flash-linear-attention.
+"""Fused kernels for a model's layers and log-probabilities on a GPU: those of `torch.compile`, and those of packages such as flash-linear-attention.
 
 They are on or off for the whole process. After one has failed, plain PyTorch computes.
 """
@@ -86,6 +86,10 @@ def _compiled(layer: Function) -> Function:
     return functools.partial(_attempt, torch.compile(layer, dynamic=True, options={"emulate_precision_casts": True}), layer)
 
 
+def of_function(function: Function) -> Function:
+    return _compiled(function) if _is_on else function
+
+
 def of_layer(forward: Function) -> Function:
     """Passes without a gradient are not compiled, as each further kind costs a minute at its first use."""
-    return _compiled(forward) if _is_on and torch.is_grad_enabled() else forward
+    return of_function(forward) if torch.is_grad_enabled() else forward

@@ -15,6 +15,7 @@ from torch.utils.checkpoint import checkpoint
 from transformers.modeling_layers import GradientCheckpointingLayer
 
 import fusion
+import logprobs
 import starling_noise
 from calls import Unsupported
 from image_inputs import ImageInputs, placeholders_only_at
@@ -25,8 +26,6 @@ DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
 CHUNK_LOGITS = 1 << 26
 # Chunks of this size stay in a CPU's cache, and take a third less time.
 CPU_CHUNK_LOGITS = 1 << 22
-# The logit of a token that a grammar does not allow. Minus infinity would make the entropy NaN.
-MASKED_LOGIT = -1e9
 # Names of the layers that choose or weigh experts.
 ROUTERS = {"gate", "router", "shared_expert_gate"}
 # The layers of families such as Phi-3 that compute several of the usual ones at once.
@@ -62,24 +61,20 @@ class Pass:
         self.temperatures = torch.tensor(temperatures, dtype=torch.float32, device=device)
         self.keys, self.images = keys, images
         self.tree = PrefixTree(device, **tree) if tree else None
-        # Bit `t % 8` of byte `t // 8` allows token `t`. The masks stay in host memory, as a pass may have many.
+        # The masks stay in host memory, as a pass may have many.
         self.masks = [torch.tensor(words, dtype=torch.int64).to(torch.int32).view(torch.uint8) for words in masks]
         self.mask_indexes = mask_indexes
 
-    def mask(self, chunk: slice, logits: torch.Tensor) -> None:
-        """Masks the logits of a chunk's targets in place."""
+    def targets_in(self, chunk: slice, vocab_size: int) -> logprobs.Targets:
+        tokens, temperatures = self.targets[chunk], self.temperatures[chunk]
         masked = [(row, self.masks[index]) for row, index in enumerate(self.mask_indexes[chunk]) if index is not None]
         if not masked:
-            return
-        rows, vocab_size = logits.shape
-        packed = torch.full((rows, (vocab_size + 7) // 8), 255, dtype=torch.uint8)
+            return logprobs.Targets(tokens, temperatures)
+        packed = torch.full((len(tokens), (vocab_size + 7) // 8), 255, dtype=torch.uint8)
         for row, mask in masked:
             # A model may have more or fewer logits than its tokenizer has tokens.
             packed[row] = torch.nn.functional.pad(mask, (0, packed.shape[1] - len(mask)))
-        bits = torch.tensor([1 << bit for bit in range(8)], dtype=torch.uint8, device=logits.device)
-        is_masked = (packed.to(logits.device)[:, :, None] & bits).flatten(1)[:, :vocab_size] == 0
-        # A token with probability 0 gets no gradient anyway, so autograd need not keep the mask.
-        logits.detach().masked_fill_(is_masked, MASKED_LOGIT)
+        return logprobs.Targets(tokens, temperatures, packed.to(tokens.device))
 
 
 def targets_of(layer: str, matches_fused: bool = True) -> set[str]:
@@ -161,7 +156,7 @@ class LanguageModel:
         parts = [self.module.get_decoder(), self.module.get_output_embeddings()] if is_wrapper else [self.module]
         self.language_modules = {module for part in parts for module in part.modules()}
         self.adapters: list[Any] = []
-        self.pending: tuple[Pass, torch.Tensor] | None = None
+        self.pending: tuple[Pass, torch.Tensor, torch.Tensor] | None = None
         self.checkpointing = self.offloading = False
         fusion.adopt(sys.modules[type(self.module).__module__])
         self.layers = [m for m in self.module.modules() if m in self.language_modules and isinstance(m, GradientCheckpointingLayer)]
@@ -236,36 +231,27 @@ class LanguageModel:
             rows = min(rows, max(64, CPU_CHUNK_LOGITS // self.config.vocab_size))
         return [slice(start, start + rows) for start in range(0, len(batch.targets), rows)]
 
-    def _logprobs(self, batch: Pass, chunk: slice, states: torch.Tensor) -> torch.Tensor:
-        """Those of the whole vocabulary for a chunk's tokens, at their temperatures and under their masks."""
-        logits = self._head(states) if self.has_own_head else states
-        logits = logits.float() / batch.temperatures[chunk, None]
-        batch.mask(chunk, logits)
-        return logits.log_softmax(-1)
-
-    def _rows(self, batch: Pass, chunk: slice, logprobs: torch.Tensor) -> torch.Tensor:
-        """Log-probability and entropy of a chunk's tokens."""
-        return torch.stack([logprobs.gather(1, batch.targets[chunk, None])[:, 0], -(logprobs.exp() * logprobs).sum(-1)], 1)
-
-    def _margins(self, batch: Pass, chunk: slice, logprobs: torch.Tensor) -> torch.Tensor:
-        """A column with the margins of a chunk's tokens that are checked, and 0 for the others."""
-        margins = logprobs.new_zeros(len(logprobs), 1)
-        if checked := [(row, key) for row, key in enumerate(batch.keys[chunk]) if key is not None]:
-            rows, keys = torch.tensor(checked, device=logprobs.device).unbind(1)
-            margins[rows, 0] = starling_noise.margins(logprobs[rows], keys.contiguous(), batch.targets[chunk][rows])
-        return margins
+    def _logits(self, states: torch.Tensor) -> torch.Tensor:
+        return self._head(states) if self.has_own_head else states
 
     @torch.no_grad()
-    def _all_rows(self, batch: Pass, states: torch.Tensor) -> torch.Tensor:
-        def scores(chunk: slice) -> torch.Tensor:
-            logprobs = self._logprobs(batch, chunk, states[chunk])
-            return torch.cat([self._rows(batch, chunk, logprobs), self._margins(batch, chunk, logprobs)], 1)
-
-        return torch.cat([scores(chunk) for chunk in self._chunks(batch)])
+    def _scores(self, batch: Pass, states: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """The `logprobs.scores` of all targets, and the node's rows: log-probability, entropy, and the margin of a checked token."""
+        parts, margins = [], torch.zeros(len(batch.targets), 1, device=self.device)
+        for chunk in self._chunks(batch):
+            logits = self._logits(states[chunk])
+            targets = batch.targets_in(chunk, logits.shape[1])
+            parts.append(fusion.of_function(logprobs.scores)(logits, targets))
+            if checked := [(row, key) for row, key in enumerate(batch.keys[chunk]) if key is not None]:
+                rows, keys = torch.tensor(checked, device=self.device).unbind(1)
+                own = logprobs.tempered(logits[rows], targets.of_rows(rows)).sub_(parts[-1][rows, 2:])
+                margins[chunk][rows, 0] = starling_noise.margins(own, keys.contiguous(), targets.tokens[rows])
+        found = torch.cat(parts)
+        return found, torch.cat([found[:, :2], margins], 1)
 
     @torch.no_grad()
     def score(self, batch: Pass) -> torch.Tensor:
-        rows = self._all_rows(batch, self.states(batch))
+        _, rows = self._scores(batch, self.states(batch))
         self.reshard()
         return rows
 
@@ -273,8 +259,8 @@ class LanguageModel:
         """As `score`, and keeps the graph up to the output layer for `backward`."""
         self.pending, self.checkpointing, self.offloading = None, checkpointing, offloading
         states = self.states(batch)
-        rows = self._all_rows(batch, states)
-        self.pending = batch, states
+        found, rows = self._scores(batch, states)
+        self.pending = batch, states, found
         return rows
 
     def drop_graph(self) -> None:
@@ -284,11 +270,13 @@ class LanguageModel:
     def backward(self, derivatives: torch.Tensor) -> None:
         """Computes the logits again, so that only those of one chunk exist at a time."""
         assert self.pending is not None
-        (batch, states), self.pending = self.pending, None
+        (batch, states, found), self.pending = self.pending, None
         by_states = []
         for chunk in self._chunks(batch):
             part = states[chunk].detach().requires_grad_()
-            self._rows(batch, chunk, self._logprobs(batch, chunk, part)).backward(derivatives[chunk])
+            logits = self._logits(part)
+            targets = batch.targets_in(chunk, logits.shape[1])
+            logits.backward(fusion.of_function(logprobs.gradient)(logits.detach(), targets, found[chunk], derivatives[chunk]))
             by_states.append(part.grad)
         states.backward(torch.cat(by_states))
 

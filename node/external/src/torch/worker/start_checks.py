@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import torch
 
 import fusion
+import logprobs
 from calls import is_out_of_memory
 from language_model import LanguageModel, Pass
 
@@ -23,7 +24,7 @@ def choose_fusion(model: LanguageModel, probe: list[int]) -> None:
         fusion.turn_off(why)
         return
     try:
-        why = _mismatch(model, states_and_gradients(model, batch, tokens), expected)
+        why = _mismatch(model, states_and_gradients(model, batch, tokens), expected) or _logprobs_mismatch(model)
         why = why and f"they give other {why}"
     except Exception as error:
         if is_out_of_memory(error):
@@ -32,6 +33,21 @@ def choose_fusion(model: LanguageModel, probe: list[int]) -> None:
         model.reshard()
     if why:
         fusion.turn_off(why)
+
+
+def _logprobs_mismatch(model: LanguageModel) -> str | None:
+    rows, vocab_size = torch.arange(5, device=model.device), model.config.vocab_size
+    logits = (4 * torch.arange(len(rows) * vocab_size, device=model.device).sin()).view(len(rows), -1).to(model.dtype)
+    targets, derivatives = logprobs.Targets(rows, 0.5 + rows / 4), torch.ones(len(rows), 2, device=model.device)
+
+    def both() -> tuple[torch.Tensor, torch.Tensor]:
+        with torch.no_grad():
+            found = fusion.of_function(logprobs.scores)(logits, targets)
+        return found, fusion.of_function(logprobs.gradient)(logits, targets, found, derivatives).float()
+
+    with fusion.paused():
+        expected = both()
+    return _mismatch(model, both(), expected, "log-probabilities")
 
 
 def packing_difference(model: LanguageModel, probe: list[int]) -> str | None:
@@ -63,8 +79,8 @@ def packing_difference(model: LanguageModel, probe: list[int]) -> str | None:
     return why and f"packed samples have other {why}"
 
 
-def _mismatch(model: LanguageModel, found: Sequence[torch.Tensor], expected: Sequence[torch.Tensor]) -> str | None:
-    for name, own, other in zip(("states", "gradients"), found, expected):
+def _mismatch(model: LanguageModel, found: Sequence[torch.Tensor], expected: Sequence[torch.Tensor], values: str = "states") -> str | None:
+    for name, own, other in zip((values, "gradients"), found, expected):
         error = ((own - other).norm(dim=1) / other.norm(dim=1).clamp(min=1e-20)).mean().item()
         if not error <= TOLERANCES[model.dtype]:
             return f"{name}, by {error:.2g} of their norm"
