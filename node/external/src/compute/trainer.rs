@@ -171,7 +171,11 @@ impl BlockingTrainer for Trainer {
 
     fn save(&mut self, part: Saved, sink: &mut dyn FileSink) -> Result<(), ComputeError> {
         match part {
-            Saved::Weights => self.run(true, |torch| torch.write_weights(sink)),
+            Saved::Weights => {
+                // A turn would put vLLM to sleep again, and a trainer that has left the GPU has its probe.
+                let computes = self.run(false, |torch| Ok(torch.needs_probe()))?;
+                self.run(computes, |torch| torch.write_weights(sink))
+            }
             Saved::OptimizerState => self.run(false, |torch| torch.write_optimizer_state(sink)),
         }
     }

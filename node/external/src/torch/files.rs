@@ -122,6 +122,11 @@ impl TorchTrainer {
         values.collect()
     }
 
+    /// Whether [`Self::write_weights`] has to compute on the device.
+    pub(crate) fn needs_probe(&self) -> bool {
+        self.probe.is_none()
+    }
+
     fn probe_json(&mut self) -> Result<String, TrainError> {
         serde_json::to_string(&self.probe()?).map_err(|e| self.link.lose(format_args!("the probe has no JSON: {e}")))
     }
