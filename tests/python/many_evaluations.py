@@ -6,6 +6,7 @@ import shlex
 import sys
 import time
 import unittest
+from concurrent.futures import ThreadPoolExecutor
 
 from harness import acceptance, until
 from local_pool import MODEL, Pool, model_of
@@ -41,25 +42,35 @@ def run(pool, steps, every):
     return [(after - earlier) / steps for after, earlier in zip(used(), before)]
 
 
+def client_of(pool):
+    (pool.root / "agent.py").write_text(AGENT)
+    return pool.client(shlex.join([sys.executable, str(pool.root / "agent.py")]), 8)
+
+
+def evaluate(pool, jobs):
+    """Starts a server, and has it evaluate after each step of jobs with these numbers of steps."""
+    pool.server()
+    client = client_of(pool)
+    for steps in jobs:
+        run(pool, steps, every=1)
+    client.stop()
+
+
 @acceptance
 class ManyEvaluations(unittest.TestCase):
     def test_a_step_costs_the_same_and_a_new_client_works(self):
-        with Pool() as pool:
-            (pool.root / "agent.py").write_text(AGENT)
-            agent = shlex.join([sys.executable, str(pool.root / "agent.py")])
-            pool.server()
-            first = pool.client(agent, 8)
-            run(pool, 50, every=1)
-            early = run(pool, 300, every=0)
-            for _ in range(5):
-                run(pool, 990, every=1)
-            first.stop()
-            begun, client = time.monotonic(), pool.client(agent, 8)
+        with Pool() as young, Pool() as old:
+            evaluate(young, [50])
+            evaluate(old, [50, *[990] * 5])
+            begun, client = time.monotonic(), client_of(old)
             until(lambda: client.request("/v1/completions", {"model": MODEL, "prompt": "1", "max_tokens": 1}))
             print(f"a new client has its first completion after {time.monotonic() - begun:.1f} s")
-            late = run(pool, 300, every=0)
-            print(f"CPU seconds and bytes of a step: {early} after 50 evaluations, {late} after 5,000")
             self.assertEqual(sum(len(job["evaluations"]) for job in client.command("job", "list")["jobs"]), 5000)
-            self.assertLess(len(str(pool.nodes[0].status())), 1 << 20)
+            self.assertLess(len(str(old.nodes[0].status())), 1 << 20)
+            client_of(young)
+            # CPU time depends on the machine's load, so both run at once. The steps span several of RocksDB's compactions.
+            with ThreadPoolExecutor() as threads:
+                early, late = threads.map(lambda pool: run(pool, 2000, every=0), (young, old))
+            print(f"CPU seconds and bytes of a step: {early} after 50 evaluations, {late} after 5,000")
             for before, after in zip(early, late):
                 self.assertLess(after, 1.25 * before)
