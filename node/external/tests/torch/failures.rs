@@ -156,6 +156,7 @@ def compiled(layer, **_):
         return layer(*args, **kwargs)
     return fused
 torch.compile = compiled
+fusion.obstacle = lambda *_: None
 plain_start = Rank.start
 def start(self, **arguments):
     reply = plain_start(self, **arguments)
