@@ -230,14 +230,18 @@ async fn a_voter_that_is_restored_from_a_backup_catches_up_and_makes_a_quorum() 
 async fn the_advice_after_the_loss_of_the_only_server_leads_to_its_witness() -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("only-witness")?;
     mesh.add("server", Role::home(2)?).await?;
+    // The witness comes too late to be given the model's files and the tasks.
+    mesh.submit(0, &Job::tiny("witnessed", 100_000)).await?;
     let witness = mesh.add("witness", Role::Witness).await?;
     let ticket = mesh[witness].admin("/ticket").await?["ticket"].as_str().context("a ticket")?.to_owned();
-    mesh.submit(0, &Job::tiny("witnessed", 100_000)).await?;
-    until("the witness has some steps in its log", LIMIT, async || {
-        let view = mesh[witness].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
-        if view["consumed"].as_u64() > Some(4) { Ok(()) } else { Err(view.to_string()) }
-    })
-    .await?;
+    let consumed_over = async |least: u64| {
+        until("the witness has more steps in its log", LIMIT, async || {
+            let view = mesh[witness].admin(&format!("/models/{MODEL}")).await.map_err(|e| format!("{e:#}"))?;
+            view["consumed"].as_u64().filter(|consumed| *consumed > least).ok_or(view.to_string())
+        })
+        .await
+    };
+    consumed_over(consumed_over(0).await? + 20).await?;
     mesh.kill(0)?;
     let new = mesh.add_with_ticket("new", Role::Server, Some(ticket)).await?;
     let refusal = mesh[new].cli(&["group", "reopen", MODEL]).await?.stderr;

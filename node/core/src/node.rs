@@ -540,6 +540,10 @@ impl NodeCore {
         leaders.insert(model.clone(), Leader::start(model.clone(), self.context.clone()));
         spawn(self.clone().announce_model(model.clone()));
         self.serve(model);
+        if !self.has(Role::Server) {
+            let witness = self.hosting.clone().witness(model.clone());
+            drop(spawn(self.shutdown.clone().run_until_cancelled_owned(witness)));
+        }
     }
 
     /// Has a server follow `model` from now on, as far as its permissions let it.

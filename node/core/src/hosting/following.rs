@@ -10,6 +10,7 @@ use crate::models::LeaderError;
 use crate::services::Services;
 use crate::watch;
 use starling_protocol::control::{ModelState, Reference};
+use starling_protocol::manifest::Manifest;
 use starling_protocol::roster::Level;
 use starling_protocol::status::ModelStatus;
 use starling_protocol::volunteers::{ExcludedCalls, VolunteerState, VolunteerStatus};
@@ -82,7 +83,7 @@ impl Hosting {
             let following = async {
                 match (present, groups.state(&model)) {
                     (Some(Duty::Member), Some(state)) => {
-                        let files = self.hold_jobs_files(&model, state.clone());
+                        let files = self.hold_files(&model, state.clone(), jobs_files);
                         futures::join!(self.follow(&model, Duty::Member, state), files);
                     }
                     (Some(Duty::Guest), _) => {
@@ -136,18 +137,39 @@ impl Hosting {
         }
     }
 
-    /// Holds the tasks and agents that `state` names: a node that hosts the model may have to lead it when all others
-    /// are gone, and clients ask it for agents. A task set may take long, so the weights do not wait for this.
-    async fn hold_jobs_files(&self, model: &ModelName, mut state: watch::Receiver<Arc<ModelState>>) {
+    /// Has a witness hold the files without which nobody could go on from its replica of the weights. Those of a model
+    /// or a job that is older than the witness were never placed on it. Never returns.
+    pub(crate) async fn witness(self: Arc<Self>, model: ModelName) {
+        let files = |state: &ModelState| -> Vec<Manifest> {
+            let of_model = state.files.values().filter(|_| !state.dropped).cloned();
+            of_model.chain(jobs_files(state)).collect()
+        };
+        loop {
+            if let Some(state) = self.services.groups.state(&model) {
+                self.hold_files(&model, state, files).await;
+            }
+            sleep(ASK_AGAIN).await;
+        }
+    }
+
+    /// Holds the `files` that `state` names: a node that hosts the model may have to lead it when all others are gone,
+    /// and clients ask it for agents. A task set may take long, so the weights do not wait for this.
+    async fn hold_files(
+        &self,
+        model: &ModelName,
+        mut state: watch::Receiver<Arc<ModelState>>,
+        files: fn(&ModelState) -> Vec<Manifest>,
+    ) {
         let mut held = BTreeSet::new();
         loop {
             let now = state.borrow_and_update().clone();
-            let files = now.task_sets().chain(now.agents.manifests()).filter(|m| !held.contains(&m.hash));
-            for file in files.cloned().collect::<Vec<_>>() {
+            let mut missing = files(&now);
+            missing.retain(|file| !held.contains(&file.hash));
+            for file in missing {
                 match self.services.blobs.hold(&file, &self.services.models.sources_of(model)).await {
                     Ok(()) => drop(held.insert(file.hash)),
-                    Err(e) => {
-                        tracing::warn!(%model, error = %e, "this server does not hold a job's tasks or agents yet")
+                    Err(error) => {
+                        tracing::warn!(%model, %error, "this node does not hold a model's or a job's file yet")
                     }
                 }
             }
@@ -156,6 +178,10 @@ impl Hosting {
             }
         }
     }
+}
+
+fn jobs_files(state: &ModelState) -> Vec<Manifest> {
+    state.task_sets().chain(state.agents.manifests()).cloned().collect()
 }
 
 /// Puts each newer state of `model` into `versions`, until the group refuses to tell it.

@@ -1,4 +1,4 @@
-"""Fused kernels for a model's layers and log-probabilities on a GPU: those of `torch.compile`, and those of packages such as flash-linear-attention.
+"""Fused kernels for the trainer on a GPU: those of `torch.compile`, and those of packages such as flash-linear-attention.
 
 They are on or off for the whole process. After one has failed, plain PyTorch computes.
 """
