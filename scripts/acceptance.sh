@@ -14,12 +14,12 @@ suites=(simulator mesh engines cuda ecosystem packages)
 parts_of() {
   case "$1" in
     simulator) echo simulation seeds pools planted long_jobs ;;
-    mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs many_evaluations forks guest suspension ;;
+    mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs many_evaluations forks guest suspension feedback ;;
     engines) echo slow engines torch torch_wheel scaling engine_install pairs int4 images verification volunteers ;;
     cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_stub_torch cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments frameworks published notebook comparisons exports ;;
     packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
-    by_name) echo learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up previous_release ;;
+    by_name) echo feedback_banking learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up previous_release ;;
   esac
 }
 # The last run of each part: its name, the release, the commit, the result, the minutes and the size.
@@ -77,6 +77,15 @@ steps_to_reward() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct && environment "$venv" tests/python/requirements-babyai.txt &&
     PATH="$target/release:$PATH" "$venv/bin/python" tests/learning/suite.py --model "$target/models/SmolLM2-135M-Instruct" \
       --banking77 "${BANKING77:?expected the folder of the data set}" --out "$target/steps-to-reward"
+}
+feedback_proofs() {
+  environment "$target/venv" tests/python/requirements.txt &&
+    SEEDS="$(sized 3 1)" PATH="$target/release:$PATH" "$target/venv/bin/python" tests/python/feedback_proofs.py -v "$@"
+}
+feedback() { feedback_proofs Sums Conversations Costs Tutorial; }
+feedback_banking() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct &&
+    SMOLLM2="$target/models/SmolLM2-135M-Instruct" BANKING77="${BANKING77:?expected the folder of the data set}" feedback_proofs Banking
 }
 suspension() { (cd tests/python && PATH="$target/release:$PATH" python3 -m unittest -v failed_episodes.LongSuspension); }
 time_to_reward() { PATH="$target/release:$PATH" python3 tests/learning/time_to_reward.py; }

@@ -26,6 +26,7 @@ The signatures above also use these aliases:
 SECTIONS = {
     "Training": "train preview attach resume evaluate jobs install_engines copy_model drop_model where TaskSet Job Step Evaluation Preview",
     "Agents": "run Episode Message Result Environment Verifiers Tool ToolRun",
+    "Live traffic": "rate",
     "Studies": "study Study Trial Conclusion",
     "Exceptions": "Error EpisodeError BudgetExceeded ModelError Unavailable",
 }

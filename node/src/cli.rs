@@ -2,6 +2,7 @@
 
 use crate::commands::dashboard::DashboardArgs;
 use crate::commands::doctor::DoctorArgs;
+use crate::commands::feedback::FeedbackCommand;
 use crate::commands::job::{Evaluation, ExportArgs};
 use crate::commands::model::ModelVersion;
 use crate::commands::service::ServiceCommand;
@@ -120,7 +121,10 @@ pub enum Command {
     /// Recover a model's Raft group after a permanent loss of quorum.
     #[command(subcommand)]
     Group(GroupCommand),
-    /// List models, move them to specific servers, or drop them.
+    /// Rate the recorded calls of applications, see what has become of them, or forget a user.
+    #[command(subcommand)]
+    Feedback(FeedbackCommand),
+    /// List models, move them to specific servers, promote or roll back their versions, or drop them.
     #[command(subcommand)]
     Model(ModelCommand),
     /// List, show and export rollouts.
@@ -508,6 +512,27 @@ pub enum ModelCommand {
         /// The job, perhaps with a step, `best`, `peak` or a pin. Default: its newest version.
         #[arg(value_name = "JOB[@VERSION]")]
         job: ModelVersion,
+    },
+    /// Give a version to the model that is served to applications, without the gate. Only an owner may.
+    ///
+    /// It also lets the gate promote again after a rollback. With the served model's own name, it does only that.
+    #[command(after_help = "Examples:\n  starling model promote shop-training@best\n  starling model promote shop")]
+    Promote {
+        /// The job or model, perhaps with a step, `best`, `peak` or a pin. Default: its newest version.
+        #[arg(value_name = "JOB[@VERSION]")]
+        job: ModelVersion,
+        /// The served model. Default: the one that the job names in `serve`.
+        #[arg(long, value_name = "MODEL")]
+        to: Option<ModelName>,
+    },
+    /// Give a served model its previous weights again. Only an owner may.
+    ///
+    /// The gate then promotes nothing until `starling model promote`. Repeating the command goes further back, by up to four
+    /// versions.
+    #[command(after_help = "Example:\n  starling model rollback shop")]
+    Rollback {
+        /// The served model's name.
+        model: ModelName,
     },
     /// Create a model from a version of another one. Both share the stored weights, unless LoRA adapters are merged.
     #[command(

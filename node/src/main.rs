@@ -23,8 +23,8 @@ use starling_node::cli::{
 use starling_node::commands::model::ModelVersion;
 use starling_node::commands::service::{self, ServiceCommand};
 use starling_node::commands::{
-    agent, checkpoint, dashboard, doctor, engine, group, job, member, model, node, rollout, rollout_export, shell, sim,
-    status, store, top,
+    agent, checkpoint, dashboard, doctor, engine, feedback, group, job, member, model, node, rollout, rollout_export,
+    shell, sim, status, store, top,
 };
 use starling_node::demo;
 use starling_node::log_queue::{self, LogQueue};
@@ -202,6 +202,7 @@ async fn execute(cli: Cli) -> anyhow::Result<ExitCode> {
         Command::Job(JobCommand::Stop { job: id }) => job::stop(&client()?, &id, json).await?,
         Command::Job(JobCommand::Delete { job: id }) => job::delete(&client()?, &id, json).await?,
         Command::Agent(command) => on_agents(&client()?, command, json).await?,
+        Command::Feedback(command) => feedback::run(&client()?, command, json).await?,
         Command::Model(command) => on_models(&client()?, command, json).await?,
         Command::Group(GroupCommand::Reopen { model: Some(model), .. }) => {
             group::reopen(&client()?, &model, json).await?
@@ -254,6 +255,10 @@ async fn on_models(client: &AdminClient, command: ModelCommand, json: bool) -> a
         ModelCommand::Use { job: ModelVersion { model, version } } => {
             model::change(client, &model, ModelChange::Use { version }, json).await
         }
+        ModelCommand::Promote { job: ModelVersion { model, version }, to } => {
+            model::change(client, &model, ModelChange::Promote { version, to }, json).await
+        }
+        ModelCommand::Rollback { model } => model::change(client, &model, ModelChange::Rollback, json).await,
         ModelCommand::Drop { model } => model::change(client, &model, ModelChange::Drop, json).await,
     }
 }

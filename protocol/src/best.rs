@@ -1,15 +1,18 @@
 //! The best of a run's evaluations, and early stopping.
 
+use crate::codec::encode;
 use crate::control::{EvalScore, EvaluationCompleted, JobState};
+use crate::ids::Hash;
 use crate::job::JobSpec;
 use crate::run::Run;
 use crate::script::ScriptSettings;
+use serde::Serialize;
 use std::cmp::Reverse;
 
 impl EvalScore {
     /// The mean reward if every episode without a reward of its own counts as `limit_reward`. Otherwise a version could
     /// win by giving unreadable answers to the tasks that it cannot solve.
-    fn compared_mean(&self, limit_reward: f32, counts_unscored: bool) -> f64 {
+    pub(crate) fn compared_mean(&self, limit_reward: f32, counts_unscored: bool) -> f64 {
         let mean = if self.samples > 0 { self.mean } else { self.greedy_mean };
         let Some(stats) = &self.episode_stats else { return mean };
         let (mean, left_out, substituted) = match self.mean_with_unscored {
@@ -33,25 +36,28 @@ impl JobSpec {
     /// Whether the scores of this job and of `other` measure the same.
     #[must_use]
     pub fn is_scored_like(&self, other: &Self) -> bool {
-        let sets = |spec: &'_ Self| {
-            let held_out = spec.tasks.iter().filter(|set| set.heldout.is_some());
-            held_out.map(|set| (set.name.clone(), set.heldout.clone(), set.own.sampling)).collect::<Vec<_>>()
-        };
-        let script = |spec: &Self| {
-            let script = spec.script.as_deref().cloned().unwrap_or_default();
-            ScriptSettings { concurrency: None, max_error_rate: None, ..script }
-        };
-        let measures = |it: &Self| (it.sampling, it.evaluate.samples, it.evaluate.greedy, it.supervised);
-        let teacher = |it: &Self| it.teacher.as_ref().filter(|teacher| teacher.alone).map(|it| it.model.clone());
-        (sets(self), script(self), measures(self), teacher(self))
-            == (sets(other), script(other), measures(other), teacher(other))
-            && (&self.episode, &self.judging, &self.roles) == (&other.episode, &other.judging, &other.roles)
+        self.scoring() == other.scoring()
+    }
+
+    /// Jobs with the same hash are [scored alike](JobSpec::is_scored_like).
+    pub(crate) fn scoring_hash(&self) -> Hash {
+        Hash::of(&encode(&self.scoring()))
+    }
+
+    fn scoring(&self) -> impl PartialEq + Serialize {
+        let held_out = self.tasks.iter().filter(|set| set.heldout.is_some());
+        let sets: Vec<_> = held_out.map(|set| (&set.name, &set.heldout, set.own.sampling)).collect();
+        let script = self.script.as_deref().cloned().unwrap_or_default();
+        let script = ScriptSettings { concurrency: None, max_error_rate: None, ..script };
+        let measures = (self.sampling, self.evaluate.samples, self.evaluate.greedy, self.supervised);
+        let teacher = self.teacher.as_ref().filter(|teacher| teacher.alone).map(|it| &it.model);
+        (sets, script, measures, teacher, &self.episode, &self.judging, &self.roles)
     }
 }
 
 impl Run<'_> {
     /// The run's jobs, divided wherever the scores begin to measure something else.
-    fn comparisons(&self) -> Vec<Vec<&JobState>> {
+    pub(crate) fn comparisons(&self) -> Vec<Vec<&JobState>> {
         let jobs: Vec<_> = self.jobs().collect();
         jobs.chunk_by(|a, b| a.spec.is_scored_like(&b.spec)).map(<[_]>::to_vec).collect()
     }
@@ -100,13 +106,14 @@ impl Run<'_> {
 
 impl JobState {
     /// Whether `evaluate.patience` evaluations in a row were no better than this job's best one. Those of the jobs that it
-    /// resumes do not count, or a run that has stopped early would stop again at once.
+    /// resumes do not count, or a run that has stopped early would stop again at once. A job with a gate counts
+    /// [its failures](JobState::has_failed_gate) instead.
     #[must_use]
     pub fn stops_early(&self) -> bool {
         let (patience, all) = (self.spec.evaluate.patience as usize, &self.evaluations);
         let best =
             || (0..all.len()).reduce(|best, next| if self.is_better(&all[next], &all[best]) { next } else { best });
-        patience > 0 && best().is_some_and(|best| all.len() - best > patience)
+        patience > 0 && self.spec.feedback.is_none() && best().is_some_and(|best| all.len() - best > patience)
     }
 
     /// Each evaluation is compared with the best one before it, because only that one's weights are still kept.

@@ -11,13 +11,14 @@ use crate::checkpoint::Checkpoint;
 pub use crate::consumed::{CONSUMED_STEPS_KEPT, Consumed, ConsumedWindow};
 use crate::deployment::{Deployments, OrderError};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
-use crate::job::TaskSetSpec;
+use crate::job::{TaskSetSpec, WeightDtype};
 pub use crate::job_state::{JobEnd, JobState};
 use crate::lineage::Lineage;
 use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
 use crate::mix::SetProgress;
 use crate::pin::{PinError, PinnedVersion, Pins};
 use crate::planted::{self, Bug};
+use crate::promotion::{PromotionError, Promotions};
 use crate::resume::ResumePoint;
 use crate::roster::{Roster, RosterError, Strangers};
 use crate::run::{CarriedRun, RunResults, StartError};
@@ -115,6 +116,9 @@ pub enum Refusal {
     /// Another creation of the model came first.
     #[error("a model of this name has just been created from other weights")]
     OtherWeights,
+    /// A served model refuses the entry.
+    #[error(transparent)]
+    Promotion(#[from] PromotionError),
 }
 
 /// The weights that a job's policy is compared with, or that its adapters lie on.
@@ -190,6 +194,8 @@ pub struct ModelState {
     pub results: BTreeMap<JobId, RunResults>,
     /// The runs that had ended in branches that did not go on.
     pub carried: Vec<CarriedRun>,
+    /// The versions of a model that a job has named in `serve`.
+    pub promotions: Promotions,
 }
 
 impl ModelState {
@@ -203,6 +209,15 @@ impl ModelState {
     #[must_use]
     pub fn running_job(&self) -> Option<&JobState> {
         self.jobs.iter().find(|j| j.end.is_none())
+    }
+
+    /// The `dtype` of the promoted version, of the running job, or else of the last one that trained the model or its source.
+    #[must_use]
+    pub fn dtype(&self) -> WeightDtype {
+        let job = self.running_job().or_else(|| self.jobs.iter().rfind(|job| job.steps > 0));
+        let job = job.or(self.fork.as_ref().map(|fork| &fork.source));
+        let promoted = self.promotions.current().map(|served| served.dtype);
+        promoted.or(job.map(|job| job.spec.trainer.dtype)).unwrap_or_default()
     }
 
     /// What untrusted nodes may do for the model. Between two jobs the former one decides, so that their servers
@@ -264,7 +279,8 @@ impl ModelState {
         let reference = self.reference.iter().map(|r| &r.weights);
         let reference = reference.filter(|first| self.served_manifests().all(|served| served != *first));
         let agents = self.agents.manifests();
-        let pinned = self.pins.iter().flat_map(|(_, pin)| pin.manifests());
+        let pinned = self.pins.iter().map(|(_, pin)| pin).chain(&self.promotions.kept);
+        let pinned = pinned.flat_map(PinnedVersion::manifests);
         let pinned = pinned.chain(self.set_aside.iter().flat_map(SetAside::manifests));
         let pinned =
             pinned.chain(self.checkpoints.iter().flat_map(Checkpoint::manifests)).chain(self.manifests_of_runs());
@@ -320,6 +336,7 @@ impl ModelState {
             }
         }
         self.undo_starts(to);
+        self.keep_served_weights();
     }
 
     fn job_mut(&mut self, job: JobId) -> Result<&mut JobState, Refusal> {
@@ -359,6 +376,9 @@ impl ModelState {
                 }
                 if self.all_jobs().any(|j| j.job == *job) {
                     return Ok(Applied::Already);
+                }
+                if self.promotions.current().is_some() {
+                    return Err(PromotionError::TakesNoJobs.into());
                 }
                 let mut submitted = JobState::new(*job, (**spec).clone(), *at);
                 self.take_over(&mut submitted);
@@ -430,7 +450,7 @@ impl ModelState {
                 (self.weights, self.weights_delta) = (None, None);
                 (self.optimizer_state, self.reference) = (None, None);
                 (self.agents, self.pins, self.set_aside, self.checkpoints, self.fork) = Default::default();
-                (self.source, self.results) = Default::default();
+                (self.source, self.results, self.promotions) = Default::default();
                 self.carried.iter_mut().for_each(|run| (run.results, run.steps) = Default::default());
                 self.dropped = true;
             }
@@ -473,6 +493,8 @@ impl ModelState {
                 return self.start_job(log_term, *job, restart.as_deref(), optimizer_holders);
             }
             ControlEntry::RunDeleted { job } => return self.delete_run(*job),
+            ControlEntry::VersionPromoted(promotion) => return self.apply_promotion(log_term, promotion),
+            ControlEntry::GateDecided { job, decision } => return Ok(done(self.job_mut(*job)?.gate.add(*decision))),
             ControlEntry::StopRecorded { job, by } => {
                 let job = self.job_mut(*job)?;
                 if job.end != Some(JobEnd::Stopped) || job.stopped_by.is_some() {

@@ -3,6 +3,7 @@
 use crate::advantage::AdvantageRule;
 use crate::algorithm::AlgorithmSpec;
 use crate::episode::EpisodeSpec;
+use crate::feedback::FeedbackSpec;
 use crate::field::need;
 use crate::formula::AdvantageFormula;
 use crate::ids::{JobId, ModelName, NAME_LEN_BYTES_MAX, NodeId};
@@ -251,7 +252,9 @@ impl EvaluateSpec {
 }
 
 /// Most evaluations of a job.
-const EVALUATIONS_MAX: u64 = 1000;
+pub const EVALUATIONS_MAX: u64 = 1000;
+/// Most steps of a job.
+pub const STEPS_MAX: u64 = 1_000_000;
 
 /// A job as it stands in the model's log. Made from `job.toml` by the node that submits it.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, JsonSchema)]
@@ -344,6 +347,9 @@ pub struct JobSpec {
     /// Which clients run the episodes of a script's job. It is null in jobs from before release 0.7.0, which take any.
     #[serde(default)]
     pub clients: Option<Clients>,
+    /// Set if the job trains on rated calls. Its only task set is then the held-out one, if it has any.
+    #[serde(default)]
+    pub feedback: Option<Box<FeedbackSpec>>,
 }
 
 /// Most deployers of a job.
@@ -386,7 +392,13 @@ impl JobSpec {
     /// Whether callers bring the tasks of this job, instead of its task sets.
     #[must_use]
     pub fn has_callers_tasks(&self) -> bool {
-        self.tasks.is_empty()
+        self.tasks.is_empty() && self.feedback.is_none()
+    }
+
+    /// Whether a training episode is leased without a task, and its rollout names one. Its group then has any size.
+    #[must_use]
+    pub fn groups_by_task_id(&self) -> bool {
+        self.tasks.is_empty() || self.feedback.is_some()
     }
 
     /// The rule for the advantages of the task set with this index.
@@ -407,7 +419,7 @@ impl JobSpec {
     fn validate_draw(&self) -> Result<(), JobError> {
         let has_rewards = !self.supervised && self.teacher.as_ref().is_none_or(|teacher| !teacher.alone);
         let expected = "false, as it needs a job that trains on the rewards of its own task sets";
-        need(!self.draw_by_difficulty || has_rewards && !self.has_callers_tasks(), "draw_by_difficulty", expected, true)
+        need(!self.draw_by_difficulty || has_rewards && !self.groups_by_task_id(), "draw_by_difficulty", expected, true)
     }
 
     /// The id of this job when submitted at `at_ms` (milliseconds since the epoch).
@@ -431,12 +443,12 @@ impl JobSpec {
             "1 to 128 bytes",
             self.name.len(),
         )?;
-        let (evaluate, most) = (&self.evaluate, 1_000_000);
+        let evaluate = &self.evaluate;
         let has_work = self.steps > 0 || evaluate.at_start || self.start.is_some();
         need(has_work, "steps", "1 to 1000000", self.steps)?;
         let mut weights = self.start.iter().flat_map(|start| start.manifests());
         need(weights.all(|it| it.check().is_ok()), "start", "the manifests of weights", "others")?;
-        need(self.steps <= most, "steps", "at most 1000000", self.steps)?;
+        need(self.steps <= STEPS_MAX, "steps", "at most 1000000", self.steps)?;
         need(
             self.steps > 0 || !evaluate.at_end,
             "evaluate.at_end",
@@ -497,12 +509,13 @@ impl JobSpec {
         if let Some(lora) = &t.lora {
             lora.validate()?;
         }
+        self.feedback.as_ref().map_or(Ok(()), |feedback| feedback.validate(self))?;
         self.validate_draw()?;
         self.episode.validate()?;
         self.script.as_deref().map_or(Ok(()), ScriptSettings::validate)?;
         need(self.tasks.len() <= 64, "tasks", "at most 64 task sets", self.tasks.len())?;
         need(
-            self.has_callers_tasks() || !self.collection.needs_callers_tasks(),
+            self.groups_by_task_id() || !self.collection.needs_callers_tasks(),
             "collection",
             "`groups` or `informative_groups`, as the job has tasks of its own; the others need `tasks = \"callers\"`",
             format!("{:?}", self.collection),
@@ -538,7 +551,7 @@ impl JobSpec {
             need(false, "tasks[].weight", "a set with a weight above 0 in every step", format!("none in step {step}"))?;
         }
         role::validate(&self.roles, &self.model)?;
-        self.judging.validate(self.has_callers_tasks())?;
+        self.judging.validate(self.groups_by_task_id())?;
         need(self.deployers.len() <= DEPLOYERS_MAX, "deployers", "at most 64 node ids", self.deployers.len())?;
         if self.supervised {
             crate::transcript::validate(self)?;

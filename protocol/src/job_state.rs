@@ -3,6 +3,7 @@
 use crate::assignment::EvalPhase;
 use crate::difficulty::{Difficulties, GroupOutcome};
 use crate::evaluations::Evaluations;
+use crate::gate::GateHistory;
 use crate::ids::{JobId, NodeId};
 use crate::job::JobSpec;
 use crate::mix::SetProgress;
@@ -71,6 +72,9 @@ pub struct JobState {
     /// Whether its run was deleted, which leaves it without tasks and scores.
     #[serde(default)]
     pub is_deleted: bool,
+    /// The decisions of its gate, if it trains on rated calls.
+    #[serde(default)]
+    pub gate: GateHistory,
 }
 
 impl JobState {
@@ -92,6 +96,7 @@ impl JobState {
             rate_factor: None,
             started: None,
             is_deleted: false,
+            gate: GateHistory::default(),
         }
     }
 

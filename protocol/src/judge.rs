@@ -107,7 +107,7 @@ impl Judging {
         need(
             judges.is_empty() || !has_callers_tasks,
             "judges",
-            "none, as callers bring the tasks and their groups are never whole",
+            "none with callers' tasks or rated calls, whose groups are never whole",
             judges.len(),
         )?;
         for (i, judge) in judges.iter().enumerate() {

@@ -16,7 +16,7 @@
 //! | `endings` | what follows when a lease ends without a rollout |
 //! | `admission`, `judging`, `limit_rewards` | whether a rollout counts, and with what reward |
 //! | `schedule`, `batch` | which groups a step waits for and trains |
-//! | `evaluations`, `callers`, `transcripts` | the same for evaluations, callers' tasks and supervised jobs |
+//! | `evaluations`, `callers`, `ratings`, `transcripts` | the same for evaluations, callers' tasks, rated calls and supervised jobs |
 
 mod admission;
 mod adoption;
@@ -29,6 +29,7 @@ mod evaluations;
 mod judging;
 mod limit_rewards;
 mod quota;
+mod ratings;
 mod schedule;
 mod second_runs;
 mod state;
@@ -145,6 +146,7 @@ pub struct Ledger {
     clients: Clients,
     untrusted: UntrustedClients,
     agreement: Agreement,
+    applications: ratings::Applications,
 
     // What was measured.
     stragglers: Stragglers,
@@ -192,6 +194,7 @@ impl Ledger {
             clients: Clients::new(lease_ttl),
             untrusted: UntrustedClients::default(),
             agreement: Agreement::default(),
+            applications: ratings::Applications::default(),
             stragglers: Stragglers::new(&job.spec),
             pipeline: Pipeline::default(),
             outcomes: EpisodeOutcomes::default(),

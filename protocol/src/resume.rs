@@ -106,8 +106,9 @@ impl JobSpec {
             let lora = spec.trainer.lora.as_ref();
             let mut targets: Vec<_> = lora.iter().flat_map(|lora| &lora.targets).map(|target| target.name()).collect();
             targets.sort_unstable();
+            let tasks = if spec.feedback.is_some() { "\"feedback\"" } else { "tasks" };
             [
-                ("tasks", if spec.supervised { "only transcripts" } else { "tasks" }.to_owned()),
+                ("tasks", if spec.supervised { "only transcripts" } else { tasks }.to_owned()),
                 ("trainer.lora", if lora.is_some() { "adapters" } else { "full fine-tuning" }.to_owned()),
                 ("trainer.lora.rank", lora.map_or(0, |lora| lora.rank).to_string()),
                 ("trainer.lora.alpha", lora.map_or(0.0, |lora| lora.alpha).to_string()),

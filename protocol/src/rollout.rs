@@ -17,6 +17,7 @@ use crate::cause::Cause;
 use crate::codec::{DecodeError, bare, decode, encode};
 use crate::collection::{CALLERS_SET, no_task};
 use crate::episode::EpisodeEnd;
+use crate::feedback::RecordedCall;
 use crate::ids::{BundleId, EpisodeId, GroupId, JobId, ModelName, NodeId, PolicyVersion, RolloutId, TaskRef, Term};
 use crate::image::{ImageId, ImageSpan};
 use crate::planted::{self, Bug};
@@ -226,6 +227,9 @@ pub struct Rollout {
     /// The weight of each of the `metrics` in means over episodes, if it is not 1.
     #[serde(default)]
     pub metric_weights: BTreeMap<String, f32>,
+    /// Set if it was made of a rated call, which another model has answered.
+    #[serde(default)]
+    pub recorded: Option<Box<RecordedCall>>,
 }
 
 /// Why a rollout is refused. Permanent; the gateway that sealed it is at fault.
@@ -445,9 +449,25 @@ impl Rollout {
             .then(|| Cause { reason: self.cause.clone(), stderr: self.output.clone() })
     }
 
+    /// Whether it was made of a rated call that must no longer be kept.
+    #[must_use]
+    pub fn has_expired(&self, now: Timestamp) -> bool {
+        self.recorded.as_ref().is_some_and(|recorded| recorded.expires <= now)
+    }
+
+    /// The version of the trained model whose weights sampled a token that is marked with `version`.
+    #[must_use]
+    pub fn sampled_by(&self, version: PolicyVersion) -> PolicyVersion {
+        self.recorded.as_ref().map_or(version, |recorded| recorded.source.unwrap_or_default())
+    }
+
     /// The versions of the tokens that may train. Under a grammar the leader's replay decides that, and not the loss mask.
+    /// A rated call may train at any age, so it has the version of its lease instead.
     #[must_use]
     pub fn trainable_versions(&self) -> BTreeSet<PolicyVersion> {
+        if let Some(recorded) = &self.recorded {
+            return [recorded.leased_at].into();
+        }
         let mut versions = BTreeSet::new();
         versions.extend(self.timelines.trained_versions());
         if !self.grammars.is_empty() {
@@ -496,6 +516,7 @@ impl Rollout {
             message_log: Vec::new(),
             cause: String::new(),
             metric_weights: BTreeMap::new(),
+            recorded: None,
             lease: assignment.signature.clone(),
         }
     }
@@ -521,7 +542,8 @@ impl Rollout {
         let signature = self.lease.as_ref()?;
         // Callers name their task at the episode's end.
         let none = no_task();
-        let lease = if self.task.set == CALLERS_SET { Lease { task: &none, ..self.leased() } } else { self.leased() };
+        let is_named_later = self.task.set == CALLERS_SET || self.recorded.is_some();
+        let lease = if is_named_later { Lease { task: &none, ..self.leased() } } else { self.leased() };
         signature.verifies(verifier, Domain::Lease, &lease.body()).then_some(signature.signer)
     }
 

@@ -245,6 +245,9 @@ impl JobSpec {
         (self.trainer.schedule, self.evaluate, self.draw_by_difficulty) = Default::default();
         self.tasks.iter_mut().for_each(|set| set.weight = 1.0.into());
         self.teacher.take_if(|teacher| !teacher.alone);
+        if self.feedback.take().is_some() {
+            self.collection = Default::default();
+        }
         for role in self.roles.values_mut() {
             if let RoleSpec::Learns(model) = role {
                 *role = RoleSpec::Frozen(model.clone());
@@ -316,11 +319,11 @@ impl ModelState {
         std::iter::successors(Some(job), earlier).take(self.jobs.len()).last().unwrap_or(job).job
     }
 
-    /// The last job that has chosen or changed the model's weights.
+    /// The last job that has chosen or changed the model's weights, unless promotions do that now.
     fn serving_job(&self) -> Option<&JobState> {
         let has_chosen =
             |job: &JobState| job.started.is_some_and(|it| it.restarted || job.spec.steps > 0 || job.spec.only_serves());
-        self.jobs.iter().rfind(|job| job.steps > 0 || has_chosen(job))
+        self.jobs.iter().rfind(|job| job.steps > 0 || has_chosen(job)).filter(|_| self.promotions.current().is_none())
     }
 
     /// The run to which the model's optimizer state and checkpoints belong.

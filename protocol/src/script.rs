@@ -71,7 +71,7 @@ impl JobSpec {
     #[must_use]
     pub fn agents(&self) -> JobAgents {
         let has_functions = self.script.as_ref().is_some_and(|script| !script.functions.is_empty());
-        if self.supervised || self.has_callers_tasks() {
+        if self.supervised || self.tasks.is_empty() {
             JobAgents::None
         } else if has_functions && self.clients == Some(Clients::Own) {
             JobAgents::OfScript

@@ -4,6 +4,8 @@ use crate::algorithm::Preset;
 use crate::checkpoint::CheckpointKind;
 use crate::control::{EvaluationCompleted, JobEnd, ModelFiles};
 use crate::deployment::DeploymentsReport;
+use crate::feedback::FeedbackSpec;
+use crate::gate::GateHistory;
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, Term};
 use crate::job::JobSpec;
 use crate::ledger::Bottleneck;
@@ -11,6 +13,7 @@ use crate::ledger::{FailingShare, Failures, Ledger};
 use crate::lineage::Lineage;
 use crate::manifest::{DeltaManifest, Manifest};
 use crate::pin::Pins;
+use crate::promotion::Promotions;
 use crate::record::Fitness;
 use crate::run::{Run, RunStep};
 use crate::set_aside::SetAside;
@@ -90,6 +93,9 @@ pub struct ModelStatus {
     /// The number of entries that the node's log has had.
     #[serde(default)]
     pub log_len: u64,
+    /// The versions of a model that a job has named in `serve`.
+    #[serde(default)]
+    pub promotions: Promotions,
 }
 
 /// What a running job lacks so that its next step comes.
@@ -104,6 +110,8 @@ pub enum Blocker {
     Clients,
     /// Judges that give scores: one cannot be reached, or fails group after group.
     Judges,
+    /// Enough rated calls for a batch, which is no fault.
+    Ratings,
 }
 
 /// A leader's present work. It never waits without saying for what.
@@ -177,6 +185,12 @@ pub struct JobStatus {
     pub kept: Vec<KeptStep>,
     /// The length of the weights and task sets that only this job keeps, where all jobs are listed.
     pub size_bytes: u64,
+    /// Null unless it trains on rated calls.
+    #[serde(default)]
+    pub feedback: Option<FeedbackSpec>,
+    /// The decisions of its gate since it was last submitted or resumed.
+    #[serde(default)]
+    pub gate: GateHistory,
 }
 
 /// A version that a job keeps.
@@ -303,6 +317,8 @@ impl From<&Run<'_>> for JobStatus {
             origin: run.origin(),
             kept: KeptStep::all_of(run),
             size_bytes: 0,
+            feedback: job.spec.feedback.as_deref().cloned(),
+            gate: job.gate.clone(),
             end: job.end.clone(),
             failure: job.failure.clone(),
             evaluations: Vec::new(),

@@ -4,6 +4,7 @@
 //! gossip carries [`Gossip`]. Bodies of rollouts and weights never travel by gossip.
 
 pub mod episodes;
+pub mod feedback;
 pub mod history;
 mod leader;
 mod models;

@@ -10,8 +10,18 @@ use std::path::{Path, PathBuf};
 /// The crates that define what nodes send or store.
 const SOURCES: [&str; 5] = ["protocol/src", "storage/src", "bootstrap/src", "node/swim/src", "node/core/src"];
 /// Everything in a store is a part of one of these.
-const STORED: [&str; 8] =
-    ["Row", "AppliedState", "LogPayload", "Seat", "StoredStep", "Envelope", "TreeBody", "FileList"];
+const STORED: [&str; 10] = [
+    "Row",
+    "AppliedState",
+    "LogPayload",
+    "Seat",
+    "StoredStep",
+    "Envelope",
+    "TreeBody",
+    "FileList",
+    "Account",
+    "CallTokens",
+];
 
 fn repository() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")

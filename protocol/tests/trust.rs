@@ -71,6 +71,7 @@ fn receipt(signer: TestKey, episode: EpisodeId, call: u32, model: &ModelName) ->
 fn episode() -> Rollout {
     let (model, episode) = (ModelName::new("m").unwrap(), EpisodeId([4; 16]));
     let mut rollout = Rollout {
+        recorded: None,
         job: JobId([9; 16]),
         model: model.clone(),
         episode,

@@ -9,11 +9,12 @@ from ._agent import Environment, Episode, Message, ModelError, Result, Tool, Too
 
 __all__ = ["Environment", "Episode", "Message", "ModelError", "Result", "Tool", "ToolRun", "Unavailable", "run"]
 __all__ += ["EpisodeError", "Error", "Evaluation", "Job", "Preview", "Step", "TaskSet", "Verifiers"]
-__all__ += ["attach", "copy_model", "drop_model", "evaluate", "install_engines", "jobs", "preview", "resume", "train", "where"]
+__all__ += ["attach", "copy_model", "drop_model", "evaluate", "install_engines", "jobs", "preview", "rate", "resume", "train", "where"]
 __all__ += ["BudgetExceeded", "Conclusion", "Study", "Trial", "study"]
 
 if TYPE_CHECKING:
     from . import settings as settings
+    from ._feedback import rate
     from ._hardware import install_engines
     from ._study import BudgetExceeded, Conclusion, Study, Trial, study
     from ._traced import where
@@ -40,6 +41,8 @@ else:
     def __getattr__(name):
         if name == "settings":
             return importlib.import_module(".settings", __name__)
+        if name == "rate":
+            return importlib.import_module("._feedback", __name__).rate
         if name == "where":
             return importlib.import_module("._traced", __name__).where
         if name == "Verifiers":

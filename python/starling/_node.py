@@ -41,6 +41,14 @@ class Refused(Error):
         super().__init__(message)
         self.status, self.code = status, code
 
+    @classmethod
+    def of(cls, status: int, body: bytes) -> Refused:
+        message, code = body.decode(errors="replace"), None
+        with contextlib.suppress(ValueError, LookupError, TypeError):
+            refusal = json.loads(message)["error"]
+            message, code = refusal["message"], refusal.get("code")
+        return cls(status, message, code)
+
     def __reduce__(self) -> tuple[Any, ...]:
         # A pool of processes hangs on an exception that cannot be unpickled.
         return type(self), (self.status, str(self)), vars(self)
@@ -85,11 +93,7 @@ class Node:
             raise Refused(503, f"the node on {self.data} does not answer: {error}") from None
         if response.status < 300:
             return json.loads(content)
-        message, code = content.decode(errors="replace"), None
-        with contextlib.suppress(ValueError, LookupError, TypeError):
-            refusal = json.loads(message)["error"]
-            message, code = refusal["message"], refusal.get("code")
-        raise Refused(response.status, message, code)
+        raise Refused.of(response.status, content)
 
     def _new_connection(self) -> _Connection:
         """A node that was restarted may have another port and token, but it has none of the old connections."""

@@ -48,7 +48,7 @@ REMEMBERED: Any = _Remembered()
 def train(
     *,
     model: Model,
-    steps: int,
+    steps: int | None = None,
     tasks: Source | Sequence[TaskSet] | None = None,
     heldout: Source | None = None,
     transcripts: Source | TranscriptsSettings | None = None,
@@ -81,8 +81,9 @@ def train(
     Args:
         model: The weights from which the job starts: a name on the Hugging Face Hub, a directory, a GGUF file, a model of the mesh,
             a job's version such as `"sums@best"`, or a job file's `model` as a dict. If that model is busy, the job trains a copy.
-        steps: The number of training steps; 0 only evaluates.
+        steps: The number of training steps; 0 only evaluates. Only a job on `"feedback"` may leave it out.
         tasks: Rows as dicts, a dataset's name on the Hub, another source that a job file accepts, or a list of `TaskSet`.
+            `"feedback"` trains on the rated calls of the model in `serve`; `reward` or `agent` then scores only `heldout`.
         heldout: Tasks that are evaluated before the first and after the last step, unless `evaluate` says otherwise.
         transcripts: Conversations for supervised training, or a job file's `transcripts` as a dict. With `tasks` they are
             a warm start. Without `tasks` the job is supervised, and `steps` and `heldout` apply to the transcripts.
@@ -128,6 +129,9 @@ def submit(arguments: Mapping[str, Any], *options: str) -> Job:
     options += ("--beside", *(["--change-functions"] if given.pop("change_functions", False) else []))
     if "script" in given:
         raise TypeError("script: expected none, as `train` writes this key of the job from its other arguments")
+    is_feedback = _is_feedback(tasks)
+    if given.setdefault("steps", None) is None and not is_feedback:
+        raise TypeError("steps: expected the number of training steps, got none")
     inherits = resumes or (given["steps"] == 0 and "--own-settings" not in options)
     if tasks is None and given["steps"] == 0 and transcripts is None:
         tasks, heldout = heldout, None
@@ -140,9 +144,11 @@ def submit(arguments: Mapping[str, Any], *options: str) -> Job:
     has_reward = loop.has_agent or loop.reward not in (None, [], ()) or bool(tool_use and tool_use.rewarding_classes())
     if tasks is None and transcripts is None and heldout is not None:
         raise TypeError("heldout: expected `tasks` or `transcripts` beside it, got neither")
-    if not (inherits and tasks is None and transcripts is None):
+    if is_feedback and has_reward != (heldout is not None):
+        raise TypeError('with `tasks="feedback"`, expected both or neither of `heldout` and a `reward` or `agent` that scores it')
+    if not (is_feedback or (inherits and tasks is None and transcripts is None)):
         _check_sources(tasks, transcripts, teacher or (True if resumes else None), tool_use is not None, has_reward)
-    if tasks is not None and not has_reward:
+    if tasks is not None and not has_reward and not is_feedback:
         loop = dataclasses.replace(loop, reward=[])
     solver = loop.solver(tool_use)
     table = model_table(model)
@@ -167,6 +173,11 @@ def submit(arguments: Mapping[str, Any], *options: str) -> Job:
     if checked["fit"]["verdict"] == "too_large" and not checked["fit"]["other_servers"]:
         told.append(report.get("capacity_warning"))
     return _submitted(node, report, loop, solver, told, inherits=inherits)
+
+
+def _is_feedback(tasks: object) -> bool:
+    """Arrays and data frames compare element by element."""
+    return isinstance(tasks, str) and tasks == "feedback"
 
 
 def _check_sources(tasks: object, transcripts: object, teacher: object, has_tools: bool, has_reward: bool) -> None:
@@ -439,7 +450,10 @@ def _job_files(
         job = {"model": model, **with_formulas(settings)}
         if transcripts is not None:
             job["transcripts"] = files.transcripts_table(transcripts, heldout if tasks is None else None)
-        if tasks is not None:
+        if _is_feedback(tasks):
+            held_out = {} if heldout is None else {"heldout": files.source(heldout, "evaluate.heldout", "heldout", needs_prompt)}
+            job.update(tasks=tasks, evaluate={**(job.get("evaluate") or {}), **held_out})
+        elif tasks is not None:
             job["tasks"] = files.task_tables(tasks, heldout, needs_prompt)
         files.write(job)
         yield files

@@ -437,6 +437,23 @@ class _CommonSettings(TypedDict, total=False):
     """Replicates the optimizer state after every n-th step; 0 means never."""
 
 
+# `as` is a keyword, so a class cannot have it.
+ServeSettings = TypedDict("ServeSettings", {"as": str, "margin": float}, total=False)
+
+
+class FeedbackSettings(TypedDict, total=False):
+    """How long the calls of applications wait, as times such as `"90s"` or `"7d"`."""
+
+    keep: str
+    """How long a call is kept for its rating, and a sealed one for training."""
+    settle: str
+    """How long a rating can be changed."""
+    wait: str
+    """With `unrated`, the age at which every call is sealed."""
+    unrated: float
+    """The reward of calls without a rating, for applications that have only a thumbs-down button."""
+
+
 class JobSettings(_CommonSettings, total=False):
     """The keyword arguments of `train` beyond those that it names."""
 
@@ -444,6 +461,10 @@ class JobSettings(_CommonSettings, total=False):
     """The job's display name. The default is the model's name."""
     roles: Mapping[str, RoleSettings]
     """Other models that agents may call, by the names under which they call them."""
+    serve: Union[str, ServeSettings]
+    """With `tasks="feedback"`, the name of the model that applications call, or that name as `as` with the gate's `margin`."""
+    feedback: FeedbackSettings
+    """With `tasks="feedback"`, how calls wait for their ratings."""
     resume: bool
     """Resumes the job with this `name`, or else the model's current one. Settings that you leave out keep their values."""
 

@@ -122,3 +122,14 @@ fn islands_commit_within_ten_seconds_of_healing_on_fifty_seeds() {
     eprintln!("the longest wait is {longest:.1?}");
     assert!(longest <= Duration::from_secs(10));
 }
+
+#[test]
+#[ignore = "takes a few minutes: `make acceptance` runs it"]
+fn ratings_train_once_on_a_hundred_seeds() {
+    let scenarios: Vec<_> = library::all().into_iter().filter(|scenario| scenario.job.ratings).collect();
+    let plan: Vec<_> = seeds(100).flat_map(|seed| scenarios.iter().map(move |s| (s.clone(), seed))).collect();
+    let broken = run_all(&plan, 2, |_| true)
+        .into_iter()
+        .filter_map(|o| Some(format!("{} {}: {:?}", o.scenario, o.seed, o.violations.first()?)));
+    assert_eq!(broken.collect::<Vec<_>>(), [""; 0]);
+}

@@ -11,7 +11,7 @@ use crate::rollouts::get_rollout;
 use crate::schema::{hash_at_end, job_rollout_key, prefix_end, split_job_rollout_key, successor};
 use crate::store::{Batch, Durability, Family, Store};
 use starling_protocol::assignment::{EvalPhase, Purpose};
-use starling_protocol::rollout::read_rollout;
+use starling_protocol::rollout::{Rollout, read_rollout};
 use starling_protocol::wire::UsableRollouts;
 use starling_protocol::{JobId, PolicyVersion, RolloutId};
 use std::collections::BTreeSet;
@@ -31,14 +31,13 @@ pub enum RolloutUse {
 }
 
 impl RolloutUse {
-    fn of(envelope: &[u8]) -> Option<Self> {
-        let rollout = read_rollout(envelope).ok()?;
-        Some(match rollout.purpose {
+    fn of(rollout: &Rollout) -> Self {
+        let leased_at = rollout.recorded.as_ref().map(|recorded| recorded.leased_at);
+        let oldest = leased_at.or_else(|| rollout.timelines.trained_versions().min());
+        match rollout.purpose {
             Purpose::Eval { phase, .. } => Self::Evaluation(phase),
-            Purpose::Train => Self::Training {
-                oldest_steps: rollout.timelines.trained_versions().min().map_or(u64::MAX, PolicyVersion::steps),
-            },
-        })
+            Purpose::Train => Self::Training { oldest_steps: oldest.map_or(u64::MAX, PolicyVersion::steps) },
+        }
     }
 
     fn to_bytes(self) -> Vec<u8> {
@@ -72,9 +71,13 @@ impl RolloutUse {
     }
 }
 
-/// Adds a rollout's rows of both indexes to `batch`.
+/// Adds a rollout's rows of the indexes to `batch`.
 pub(crate) fn put_rows(batch: &mut Batch, job: JobId, id: RolloutId, envelope: &[u8]) {
-    let used_for = RolloutUse::of(envelope);
+    let rollout = read_rollout(envelope).ok();
+    let used_for = rollout.as_ref().map(RolloutUse::of);
+    if let Some(recorded) = rollout.and_then(|rollout| rollout.recorded) {
+        crate::expiring::put(batch, recorded.expires, job, id);
+    }
     batch.put(Family::RolloutsByJob, job_rollout_key(job, id), used_for.map(RolloutUse::to_bytes).unwrap_or_default());
     if let Some(used_for) = used_for {
         batch.put(Family::Meta, used_for.key(job, id), []);

@@ -15,6 +15,8 @@
 //! | [`rollouts`] | sealed envelopes, indexed by job | blake3 of the envelope |
 //! | [`strangers`] | the same for strangers' episodes, each with a share | |
 //! | [`history`] | old rollouts, which a quota governs | time, job, rollout |
+//! | [`expiring`] | the rollouts of users' calls, by the time of their deletion | time, job, rollout |
+//! | [`recordings`] | a gateway's calls and their ratings, in a store of their own | the call's id |
 //! | [`images`] | the references of rollouts to their images, which are blobs | image, job, rollout |
 //! | [`consumed`] | the step that consumed each rollout | rollout id |
 //! | [`acknowledged`] | rollouts that this gateway acknowledged | rollout id |
@@ -39,6 +41,7 @@ pub mod consumed;
 pub mod delta;
 mod disk;
 pub mod error;
+pub mod expiring;
 mod file_dir;
 pub mod files;
 pub mod fsck;
@@ -52,6 +55,7 @@ pub mod named;
 pub mod optimizer_states;
 pub mod quarantine;
 pub mod raft_log;
+pub mod recordings;
 pub mod rocks;
 pub mod rollouts;
 pub mod salvage;

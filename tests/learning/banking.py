@@ -36,13 +36,13 @@ class Banking:
         def task(text: str, word: str) -> Row:
             return {"prompt": [*shared, {"role": "user", "content": text}], "answer": word}
 
-        self._train = [task(*row) for row in train if row not in examples]
+        self.training = [task(*row) for row in train if row not in examples]
         self.heldout = [task(*row) for row in _read(folder / "test.csv")]
 
     def tasks(self, seed: int, count: int) -> list[Row]:
         """Equally many tasks of each intent. A run uses each once, so both trainers see the same ones, each in its own order."""
         draw = random.Random(seed)
-        of_intents = [[task for task in self._train if task["answer"] == word] for word in INTENTS.values()]
+        of_intents = [[task for task in self.training if task["answer"] == word] for word in INTENTS.values()]
         return [task for tasks in of_intents for task in draw.sample(tasks, count // len(INTENTS))]
 
 

@@ -175,6 +175,12 @@ async fn every_node_shows_the_rewards_and_advantages_that_trained() -> anyhow::R
 }
 
 #[tokio::test]
+async fn a_served_model_shows_its_versions_and_its_calls() -> anyhow::Result<()> {
+    let Some(browser) = Browser::find().await? else { return Ok(()) };
+    browser.run_python(&python()?, "dashboard_feedback.py", &[], LIMIT).await
+}
+
+#[tokio::test]
 async fn a_volunteer_keeps_its_tokens_when_the_leader_dies_and_the_job_is_resumed() -> anyhow::Result<()> {
     let Some(browser) = Browser::find().await? else { return Ok(()) };
     browser.run_python(&python()?, "dashboard_volunteers.py", &[], 2 * LIMIT).await

@@ -199,6 +199,7 @@ impl Liar {
             agent: "main".into(),
         };
         let rollout = Rollout {
+            recorded: None,
             job,
             model: self.model.clone(),
             episode,

@@ -124,6 +124,17 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
     for path in ["chat/completions", "completions", "responses", "messages"] {
         doc.call(node, post.clone(), &format!("/one-to-many/v1/{path}"), &[], None, &nothing).await?;
     }
+    for path in ["chat/completions", "completions", "responses", "messages", "messages/count_tokens"] {
+        doc.call(node, post.clone(), &format!("/learn/v1/{path}"), &[], None, &nothing).await?;
+    }
+    doc.call(node, get.clone(), "/learn/v1/models", &[], None, &nothing).await?;
+    doc.call(node, get.clone(), "/learn/v1/models/{id}", &[("id", MODEL)], None, &nothing).await?;
+    let (rating, user) = (json!({ "ids": ["msg_1"], "reward": 1 }), json!({ "user": "ada" }));
+    for base in ["/v1/feedback", "/learn/v1/feedback"] {
+        doc.call(node, post.clone(), base, &[], None, &rating).await?;
+        doc.call(node, get.clone(), &format!("{base}/{{id}}"), &[("id", "msg_1")], None, &nothing).await?;
+        doc.call(node, post.clone(), &format!("{base}/forget"), &[], None, &user).await?;
+    }
     for path in ["get_engine_status", "get_current_batch_rollout_pool_information", "get_server_experiment_dir"] {
         doc.call(node, get.clone(), &format!("/{path}"), &[], None, &nothing).await?;
     }
@@ -166,6 +177,9 @@ async fn every_answer_is_what_the_document_says() -> anyhow::Result<()> {
         // Its success is an archive, so only its error is JSON.
         (&get, "/checkpoints/{model}", vec![model[0], ("version", "9")], json!({})),
         (&post, "/reopen/{model}", model.to_vec(), json!({})),
+        (&get, "/feedback", vec![], json!({})),
+        (&post, "/feedback/rate", vec![], rating),
+        (&post, "/feedback/forget", vec![], user),
         (&get, "/agents", vec![], json!({})),
         (&post, "/agents", vec![], json!({ "change": "unpin" })),
         (&post, "/tasks/chunks", vec![], json!({})),

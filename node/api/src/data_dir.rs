@@ -122,6 +122,12 @@ impl DataDir {
         self.0.join("store")
     }
 
+    /// The RocksDB folder of the calls that applications have had recorded.
+    #[must_use]
+    pub fn recordings(&self) -> PathBuf {
+        self.0.join("recordings")
+    }
+
     /// The directory of vLLM's and PyTorch's environment and files.
     #[must_use]
     pub fn engine(&self) -> PathBuf {

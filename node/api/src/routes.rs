@@ -5,6 +5,7 @@ use crate::types::agents::{AgentsChange, AgentsQuery, AgentsReport};
 use crate::types::dashboard::{LinkRequest, LinkResponse};
 use crate::types::doctor::Diagnosis;
 use crate::types::episode_export::{EpisodePage, EpisodePageRequest};
+use crate::types::feedback::{FeedbackReport, ForgetRequest, RateRequest, Rated};
 use crate::types::jobs::{
     JobChecked, JobDeleted, JobList, JobStopped, JobsQuery, ResumeRequest, StepList, StepsQuery, StoredChunk,
     Submission, SubmitReport,
@@ -20,6 +21,7 @@ use crate::types::status::Status;
 use reqwest::Method;
 use schemars::JsonSchema;
 use serde::Serialize;
+use starling_protocol::feedback::Forgotten;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::node_status::DrainReport;
 use starling_protocol::{JobId, ModelName};
@@ -177,7 +179,7 @@ routes! {
     MODELS: GET "/models", Route<(), ModelList>;
     /// A model's Raft group, version and jobs.
     MODEL: GET "/models/{*model}", Route<Query<ModelQuery>, ModelDetails, ModelName>;
-    /// Moves, copies or drops a model, or pins or serves a version. For a version, a job may stand in the model's place.
+    /// Moves, copies or drops a model, or pins, serves, promotes or rolls back a version. For a version, a job may stand in the model's place.
     CHANGE_MODEL: POST "/models/{*model}", Route<Body<ModelChange>, ModelChanged, ModelName>;
     /// The committed training steps of a model.
     STEPS: GET "/steps/{*model}", Route<Query<StepsQuery>, StepList, ModelName>;
@@ -187,6 +189,12 @@ routes! {
     CHECKPOINT: GET "/checkpoints/{*model}", Route<Query<CheckpointQuery>, CheckpointFiles, ModelName>;
     /// Opens a new generation of a model that has lost its quorum permanently.
     REOPEN: POST "/reopen/{*model}", Route<(), Reopened, ModelName>;
+    /// The served models with their versions, and the calls and ratings of all gateways.
+    FEEDBACK: GET "/feedback", Route<(), FeedbackReport>;
+    /// Rates recorded calls of any application.
+    RATE: POST "/feedback/rate", Route<Body<RateRequest>, Rated>;
+    /// Deletes an end user's recorded calls on all gateways.
+    FORGET: POST "/feedback/forget", Route<Body<ForgetRequest>, Forgotten>;
     /// The agents that are deployed to a model's clients, with their results.
     AGENTS: GET "/agents", Route<Query<AgentsQuery>, AgentsReport>;
     /// Deploys, rolls back, pins or unpins an agent, signed by this node.

@@ -283,6 +283,7 @@ fn found(
         kept.range(..step).next_back().into_iter().chain(kept.range(step + 1..).next()).copied().collect::<Vec<_>>()
     });
     Ok(FoundVersion {
+        score: own.as_ref().and_then(|(run, step)| run.held_out_score(*step)),
         is_kept,
         nearest_kept: nearest_kept.collect(),
         spec: trainer.or(fork.map(|fork| &fork.source)).map(|job| job.spec.clone()),

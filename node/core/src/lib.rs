@@ -16,6 +16,7 @@ pub mod disk_health;
 mod dispatch;
 mod episode_list;
 mod evaluations;
+pub mod feedback;
 mod history;
 pub mod hosting;
 pub mod leader;

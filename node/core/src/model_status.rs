@@ -87,6 +87,7 @@ impl NodeCore {
             source: state.source().cloned(),
             servers: state.servers.clone(),
             pins: state.pins.clone(),
+            promotions: state.promotions.clone(),
             set_aside: state.set_aside.clone(),
             meeting: self.groups().meeting_wait(model),
             log_len: self.groups().log_len(model),
@@ -105,7 +106,7 @@ impl NodeCore {
         if self.groups().level_for(model, peer) < Level::Invited {
             let state = state.get();
             (status.optimizer_state, status.pins, status.set_aside, status.meeting) = Default::default();
-            (status.source, status.served) = (None, None);
+            (status.source, status.served, status.promotions) = Default::default();
             status.activity.doing.clone_from(&status.activity.redacted);
             status.agents.redact();
             if let Some(ledger) = &mut status.ledger {

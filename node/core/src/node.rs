@@ -5,6 +5,7 @@ use crate::access::invited::Invited;
 use crate::blobs::{BlobError, Blobs};
 use crate::consensus::{CreateError, GROUPS_PER_INVITER_MAX, GroupConfig, Groups, MemberError, ProposeError};
 use crate::disk_health::WatchedStore;
+use crate::feedback::Feedback;
 use crate::hosting::Hosting;
 use crate::leader::{Clock, Judges, Leader, LeaderContext};
 use crate::maintenance::{DrainError, Maintenance, MaintenanceConfig};
@@ -30,7 +31,7 @@ use starling_protocol::{ModelName, NodeId, PolicyVersion};
 use starling_storage::SharedStore;
 use starling_transport::SharedTransport;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 use tokio::time::{Instant, MissedTickBehavior, sleep, sleep_until, timeout};
 use tokio_util::sync::CancellationToken;
@@ -145,12 +146,13 @@ pub struct NodeCore {
     followed: Mutex<BTreeSet<ModelName>>,
     /// Grows whenever a connection opens or the last one to a peer closes.
     connections: watch::Sender<u64>,
+    pub(crate) feedback: OnceLock<Weak<Feedback>>,
     shutdown: CancellationToken,
 }
 
 starling_send_sync::checked_send_sync!(
     NodeCore: roles, record, invitation, had_models, signer, verifier, services, disk, hosting, maintenance, context,
-    leaders, followed, connections, shutdown
+    leaders, followed, connections, feedback, shutdown
 );
 
 impl std::fmt::Debug for NodeCore {
@@ -255,6 +257,7 @@ impl NodeCore {
             leaders: Mutex::new(BTreeMap::new()),
             followed: Mutex::default(),
             connections: watch::channel(0).0,
+            feedback: OnceLock::new(),
             shutdown,
         });
         core.services.transport.subscribe(Topic::Nodes);
@@ -687,6 +690,7 @@ impl NodeCore {
             checks_strangers: state.running_job().is_some_and(|j| j.spec.strangers == Strangers::Checked),
             volunteers: self.leader(model).filter(|_| view.is_self).and_then(|leader| leader.listed_volunteers()),
             agents: state.running_job().map(|job| job.spec.agents()).unwrap_or_default(),
+            feedback: state.running_job().and_then(|job| job.spec.feedback.clone()),
             fork_of: state.fork.as_ref().map(|fork| fork.source.spec.model.clone()),
         })
     }

@@ -16,7 +16,7 @@ use starling_storage::{StoreError, consumed, steps};
 use starling_transport::{CallError, InboundError};
 use std::collections::BTreeMap;
 use std::ops::RangeInclusive;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 /// Limit of a question: a person waits for the answer.
@@ -287,6 +287,11 @@ impl NodeCore {
                 reply.episodes = self.on_episodes_call(model, call).await.map_err(failed)?
             }
             ModelsCall::Create(seed) => reply.refusal = self.on_create(from, *seed).await.err(),
+            ModelsCall::Feedback(call) => {
+                if let Some(feedback) = self.feedback.get().and_then(Weak::upgrade) {
+                    reply.feedback = Some(feedback.on_call(call).await);
+                }
+            }
             ModelsCall::Unreached => {
                 reply.unreached = self.missed();
             }
@@ -325,7 +330,10 @@ impl NodeCore {
         Ok(blocking(read).await??)
     }
 
-    async fn consumed_here(&self, rollouts: Vec<RolloutId>) -> Result<Vec<Option<PolicyVersion>>, QuestionError> {
+    pub(crate) async fn consumed_here(
+        &self,
+        rollouts: Vec<RolloutId>,
+    ) -> Result<Vec<Option<PolicyVersion>>, QuestionError> {
         let store = self.store().clone();
         let read = move || rollouts.into_iter().map(|id| consumed::is_consumed(&*store, id)).collect();
         let found: Result<_, StoreError> = blocking(read).await?;

@@ -60,6 +60,7 @@ fn announcement(name: &str) -> ModelAnnouncement {
         log_len: 0,
         agents: Default::default(),
         fork_of: None,
+        feedback: None,
         blocker: None,
     }
 }

@@ -10,9 +10,12 @@ use starling_protocol::codec::{Verbatim, encode};
 use starling_protocol::control::{ControlEntry, JobEnd};
 use starling_protocol::deployment::{Change as AgentChange, Order, SignedOrder};
 use starling_protocol::manifest::Manifest;
+use starling_protocol::promotion::{Promotion, PromotionKind, ServedVersion};
 use starling_protocol::record::Role;
 use starling_protocol::roster::{Change, InterimRoster, Roster, SignedDecision, Strangers, Whom};
+use starling_protocol::run::Weights;
 use starling_protocol::volunteers::Fault;
+use starling_protocol::wire::feedback::FeedbackCall;
 use starling_protocol::wire::{
     Ask, BlobCall, Gossip, JobAsk, LeaderCall, ModelsCall, RolloutCall, ScoringCall, Service, Topic,
 };
@@ -112,6 +115,15 @@ fn call(action: Action, from: NodeId) -> Option<(Service, Vec<u8>)> {
         }
         Action::MoveModel => propose(ControlEntry::ModelMoved { servers: Default::default() }),
         Action::PinVersion => propose(ControlEntry::VersionPinned { name: "kept".into(), pin: None }),
+        Action::PromoteVersion => {
+            let (version, at, dtype) = Default::default();
+            let served = ServedVersion { version, at, kind: PromotionKind::Gate, source: None, score: None, dtype };
+            let weights = Weights { weights: Manifest::of(b""), adapters: None };
+            let promotion = Promotion { parent: version, served, weights, holders: Vec::new() };
+            propose(ControlEntry::VersionPromoted(Box::new(promotion)))
+        }
+        Action::SealRatings => ask(Ask::Job(JobAsk::ClaimForRatings { job: JOB, application: "shop".into(), want: 0 })),
+        Action::ReachRecordings => question(ModelsCall::Feedback(FeedbackCall::Counts)),
         Action::DropModel => propose(ControlEntry::ModelDropped),
         Action::GiveParts => {
             let ask = starling_core::leader::PartsAsk::Finish { attempt: 0 };

@@ -17,6 +17,7 @@ use starling_api::data_dir::DataDir;
 use starling_api::types::fit::EngineSummary;
 use starling_api::types::status::{JobProgress, Loading};
 use starling_core::NodeCore;
+use starling_core::feedback::Feedback;
 use starling_gateway::Gateway;
 use starling_mesh::Mesh;
 use starling_protocol::Hash;
@@ -48,6 +49,8 @@ pub struct Node {
     pub network: Hash,
     /// Models of `--model` that are still on their way to the mesh.
     pub arrivals: Arrivals,
+    /// The calls that applications have had recorded.
+    pub(crate) feedback: Arc<Feedback>,
     pub(crate) data: DataDir,
     /// The keys and tokens of the node's options.
     pub(crate) secrets: Arc<starling_agents::Secrets>,
@@ -71,7 +74,7 @@ pub struct Node {
 
 starling_send_sync::checked_send_sync!(
     Node: core, mesh, gateway, backend, runner, bundles, pauses, credit, network, arrivals, tokenizing, waits, metrics,
-    progress, notifier, job_progress, advantages, submissions, data, secrets, engine, torch, model_choice
+    progress, notifier, job_progress, advantages, submissions, data, secrets, engine, torch, model_choice, feedback
 );
 
 impl std::fmt::Debug for Node {

@@ -88,7 +88,7 @@ pub fn judge(job: &Result<Submission, String>, offered: Option<&Offered>) -> Vec
     };
     let episodes = job.spec.groups_per_step * job.spec.group_size;
     match offered.agent_slots {
-        _ if job.spec.has_callers_tasks() || job.spec.supervised => {}
+        _ if job.spec.groups_by_task_id() || job.spec.supervised => {}
         0 => outcomes.push(Outcome::Fault(Finding::new(
             Fault::JobClients,
             format!("no client of the mesh runs agents, and a step needs {episodes} episodes"),

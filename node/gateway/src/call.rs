@@ -6,20 +6,24 @@
 
 use crate::answer::{CompletionReader, Parsing};
 use crate::api::error::Overlong;
-use crate::api::{ApiError, CallPermit, IgnoredFields};
+use crate::api::{ApiError, CallPermit, IgnoredFields, new_id};
 use crate::backend::{BackendError, CompletionEvent};
 use crate::episode::{Episode, InFlight, Stage};
 use crate::expansion::Expansions;
 use crate::gateway::Inner;
+use crate::learning::{Application, Learning};
+use crate::message_log::LoggedPrompt;
 use crate::request::{Prompt, Request};
 use crate::room::Need;
 use crate::settings::Settings;
 use crate::target::{Prepared, Recording, Target};
 use crate::text::ChatFormat;
+use axum::Extension;
 use axum::http::StatusCode;
 use futures::{FutureExt, Stream};
 use starling_protocol::episode::EpisodeEnd;
 use starling_protocol::job::Sampling;
+use starling_protocol::reward::MAIN_AGENT;
 use starling_protocol::rollout::FinishReason;
 use starling_protocol::timeline::TurnInfo;
 use starling_protocol::wire::Generate;
@@ -38,12 +42,25 @@ pub(crate) enum Caller {
     Episode(Arc<Episode>, String),
     /// A caller outside an episode: its calls are not recorded.
     Open,
+    /// An application under `/learn`. It is answered like [`Caller::Open`], and its calls are recorded one by one.
+    Application(Application),
+}
+
+impl Caller {
+    /// The caller of a request that may have come under `/learn`.
+    pub(crate) fn of(self, application: Option<Extension<Application>>) -> Self {
+        match (self, application) {
+            (Self::Open, Some(Extension(application))) => Self::Application(application),
+            (caller, _) => caller,
+        }
+    }
 }
 
 /// A call that is being answered.
 pub(crate) struct Call {
     pub(crate) inner: Arc<Inner>,
     recording: Option<Recording>,
+    learning: Learning,
     waiting: Option<InFlight>,
     _images: Expansions,
     pub(crate) created: u64,
@@ -108,7 +125,17 @@ impl Calls {
             settings.seed = settings.seed.map(|seed| if i == 0 { seed } else { mix(!seed, i as u64) });
             list.push(Call::begin(Arc::clone(&inner), &target, prompt, Expansions::default(), settings).await?);
         }
+        if list.len() > 1 && target.application().is_some() {
+            let refused = || Learning::Refused("a rating is for one completion, so there must be one prompt".into());
+            list.iter_mut().for_each(|call| call.learning = refused());
+        }
         Ok(Self { list, _place: place })
+    }
+
+    /// The id of the response. That of a recorded call is the one by which it is rated.
+    pub(crate) fn id(&self, prefix: &str, warnings: &mut IgnoredFields) -> String {
+        let recorded = self.list.first().and_then(|call| call.learning.id(call.request.temperature, warnings));
+        recorded.map_or_else(|| new_id(prefix), |id| format!("{prefix}{id}"))
     }
 
     /// Waits for the next frame of any answer and takes it in. After the last answer's end, records them all.
@@ -181,6 +208,7 @@ impl Call {
     ) -> Result<Self, ApiError> {
         let started = Instant::now();
         let parsing = Parsing::of(&prompt, &settings);
+        let logged = target.application().and_then(|_| LoggedPrompt::of_prompt(&prompt));
         let Prepared { prompt, spans, recording } = target.prepare(&inner, prompt, &images)?;
         let grammar = settings.grammar(&parsing, &target.format, &prompt)?;
         let may_be_refused = grammar.is_some() || !spans.is_empty();
@@ -218,6 +246,7 @@ impl Call {
             parsing,
             inner,
             recording,
+            learning: Learning::No,
             _images: images,
             waiting: target.waiting.clone().map(InFlight::new),
             sampling,
@@ -226,6 +255,10 @@ impl Call {
             heard: tokio::time::Instant::now(),
         };
         call.limit(target)?;
+        if let Some(application) = target.application() {
+            call.learning =
+                Learning::begin(&call.inner, application, (&mut call.request, call.settings.choices), logged);
+        }
         call.start(&target.format).await?;
         call.heard = tokio::time::Instant::now();
         if may_be_refused {
@@ -371,8 +404,19 @@ impl Call {
         &mut self.answers[index]
     }
 
-    /// Adds all answers to the episode's tree.
+    /// Adds all answers to the episode's tree, or stores an application's call.
     fn record(&mut self) -> Result<(), ApiError> {
+        let duration_ms = u32::try_from(self.started.elapsed().as_millis()).unwrap_or(u32::MAX);
+        let temperature = self.request.temperature;
+        let turn_of = |answer: &CompletionReader, agent: &str| {
+            let (end, agent) = (answer.end.as_ref()?, agent.to_owned());
+            Some(TurnInfo { finish: end.finish, temperature, duration_ms, receipt: end.receipt.clone(), agent })
+        };
+        if let (Learning::Recorded(_), [answer]) = (&self.learning, &mut self.answers[..])
+            && let Some(info) = turn_of(answer, MAIN_AGENT)
+        {
+            self.learning.finish(&self.request, answer, info, self.inner.backend.now());
+        }
         let Some(recording) = &mut self.recording else { return Ok(()) };
         recording.in_flight.note_answered();
         let episode = &recording.in_flight.episode();
@@ -382,18 +426,11 @@ impl Call {
         refuse_closed(episode, &state.stage)?;
         let prompt = recording.logged.take().and_then(|prompt| state.log.add_prompt(prompt));
         for answer in &mut self.answers {
-            let Some(end) = &answer.end else { continue };
-            let info = TurnInfo {
-                finish: end.finish,
-                temperature: self.request.temperature,
-                duration_ms: u32::try_from(self.started.elapsed().as_millis()).unwrap_or(u32::MAX),
-                receipt: end.receipt.clone(),
-                agent: recording.agent.clone(),
-            };
-            let cut_by = self.shortened_by.filter(|_| end.finish == FinishReason::Length);
+            let Some(info) = turn_of(answer, &recording.agent) else { continue };
+            let cut_by = self.shortened_by.filter(|_| info.finish == FinishReason::Length);
             state.history.note_completion(answer.sampled.tokens.len(), cut_by);
-            state.history.is_cut_by_job |=
-                end.finish == FinishReason::Length && self.request.max_tokens == episode.assignment.sampling.max_tokens;
+            state.history.is_cut_by_job |= info.finish == FinishReason::Length
+                && self.request.max_tokens == episode.assignment.sampling.max_tokens;
             let mut sampled = std::mem::take(&mut answer.sampled);
             sampled.grammar = self.request.stored_grammar();
             let message = answer.canonical();

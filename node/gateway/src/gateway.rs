@@ -4,6 +4,7 @@ use crate::api::openai_responses::ResponseStore;
 use crate::backend::{Backend, BackendError, ClaimError, ClaimRequest, SealError};
 use crate::episode::{Episode, EpisodeOptions, EpisodeTable, Stage};
 use crate::http::{ApiKey, KeyLimits, KeyUse, hash};
+use crate::learning::Recorder;
 use crate::one_to_many::Judge;
 use parking_lot::{Mutex, MutexGuard};
 use serde::Serialize;
@@ -200,6 +201,7 @@ pub(crate) struct Inner {
     pub(crate) arriving: Arc<Semaphore>,
     /// The judge of answers to applications, see [`crate::one_to_many`].
     pub(crate) judge: OnceLock<Arc<dyn Judge>>,
+    pub(crate) recorder: OnceLock<Arc<dyn Recorder>>,
     /// The level of this node in the mesh; without it, the node counts as invited.
     pub(crate) level: OnceLock<Box<dyn Fn() -> Level + Send + Sync>>,
     /// Keys outside episodes, by hash.
@@ -234,9 +236,21 @@ impl Gateway {
         let (in_flight, arriving) = (places(), places());
         let (responses, episodes) = (Mutex::default(), Mutex::default());
         let keys = config.keys.iter().map(|k| (hash(&k.key), Arc::new(KeyUse::new(k.limits)))).collect();
-        let (judge, level) = (OnceLock::new(), OnceLock::new());
+        let (judge, recorder, level) = Default::default();
         let stopped = tokio::sync::watch::Sender::new(false);
-        Self(Arc::new(Inner { backend, config, in_flight, arriving, judge, level, keys, responses, stopped, episodes }))
+        Self(Arc::new(Inner {
+            backend,
+            config,
+            in_flight,
+            arriving,
+            judge,
+            recorder,
+            level,
+            keys,
+            responses,
+            stopped,
+            episodes,
+        }))
     }
 
     /// Ends all streams with an error that says that the node stops, while they can still be written.
@@ -247,6 +261,11 @@ impl Gateway {
     /// Sets the judge that scores answers to applications; only the first one counts.
     pub fn judged_by(&self, judge: Arc<dyn Judge>) {
         let _ = self.0.judge.set(judge);
+    }
+
+    /// Sets where the calls under `/learn` are recorded; later calls have no effect.
+    pub fn recorded_by(&self, recorder: Arc<dyn Recorder>) {
+        let _already = self.0.recorder.set(recorder);
     }
 
     /// Sets how the routes learn this node's level in the mesh; later calls have no effect.

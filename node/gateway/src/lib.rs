@@ -26,6 +26,7 @@ mod expansion;
 pub mod export;
 mod gateway;
 mod http;
+mod learning;
 mod message_log;
 mod modelfile;
 pub mod null;
@@ -45,5 +46,6 @@ pub use backend::{
 };
 pub use gateway::{AbortError, BeginError, EndError, EpisodeHandle, EpisodeInfo, Gateway, GatewayConfig};
 pub use http::{ApiKey, KeyLimits, permissions, with_request_ids};
+pub use learning::{MakeRecording, OpenRecording, Recorder};
 pub use modelfile::modelfile;
 pub use one_to_many::{Candidate, Judge, JudgeError, ModelJudge, asked_again, number_in, winner_in};

@@ -1,7 +1,7 @@
 //! The messages and tools of an episode's calls as its agent had them. A rollout keeps them beside its tokens, from which
 //! they cannot be recovered.
 
-use crate::request::{Chat, INTRODUCED, Message};
+use crate::request::{Chat, INTRODUCED, Message, Prompt};
 use crate::text::{IMAGE, THINKING_FLAGS};
 use flate2::Compression;
 use flate2::read::{DeflateDecoder, DeflateEncoder};
@@ -80,6 +80,11 @@ pub(crate) struct LoggedPrompt {
 }
 
 impl LoggedPrompt {
+    /// `None` for a prompt that is no conversation.
+    pub(crate) fn of_prompt(prompt: &Prompt<'_>) -> Option<Self> {
+        if let Prompt::Chat(chat) = prompt { Some(Self::of(chat)) } else { None }
+    }
+
     pub(crate) fn of(chat: &Chat<'_>) -> Self {
         let tools = chat.tools.iter().filter(|tool| tool.get(INTRODUCED).is_none()).cloned().collect();
         let mut variables = chat.variables.clone();

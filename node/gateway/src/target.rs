@@ -6,6 +6,7 @@ use crate::call::{Caller, refuse_closed};
 use crate::episode::{Episode, InFlight};
 use crate::expansion::Expansions;
 use crate::gateway::Inner;
+use crate::learning::Application;
 use crate::message_log::LoggedPrompt;
 use crate::request::{Chat, Conversation, Prompt};
 use crate::role_bindings::RoleTarget;
@@ -139,6 +140,10 @@ impl Target {
         if let Caller::Episode(episode, _) = &self.caller { Some(episode) } else { None }
     }
 
+    pub(crate) fn application(&self) -> Option<&Application> {
+        if let Caller::Application(application) = &self.caller { Some(application) } else { None }
+    }
+
     /// Finds the tokens of a prompt's images, or takes the images out of it if the model cannot be given any.
     pub(crate) async fn images(
         &self,
@@ -177,7 +182,7 @@ impl Target {
             images.keep_in(&mut state.images)?;
             Ok::<_, ApiError>(state.tree.begin_call(root, messages))
         };
-        let logged = if let Prompt::Chat(chat) = &prompt { Some(LoggedPrompt::of(chat)) } else { None };
+        let logged = LoggedPrompt::of_prompt(&prompt);
         let (mut plan, new_prompt) = match prompt {
             Prompt::Chat(chat) => {
                 let conversation = chat.conversation(&self.format);

@@ -5,6 +5,7 @@
 
 mod algorithm;
 mod episode;
+mod feedback;
 mod json;
 mod learning_rate;
 mod reading;
@@ -91,8 +92,11 @@ pub struct JobFile {
     /// Advantages and loss.
     #[serde(default)]
     pub algorithm: AlgorithmChoice,
-    /// At least one set, or `"callers"`. A job without them trains on `transcripts` alone.
+    /// At least one set, `"callers"` or `"feedback"`. A job without them trains on `transcripts` alone.
     pub tasks: Option<TasksChoice>,
+    /// The model whose rated calls the job trains on.
+    serve: Option<feedback::ServeChoice>,
+    feedback: Option<feedback::FeedbackTable>,
     /// Conversations for supervised training, which runs before that on `tasks`.
     pub transcripts: Option<TranscriptsChoice>,
     /// The model that is distilled into this one.
@@ -325,13 +329,15 @@ impl Default for TrainerTable {
     }
 }
 
-/// `[[tasks]]`, or `tasks = "callers"`: the caller that runs an episode brings its task.
+/// `[[tasks]]`, or a word for a job without task sets.
 #[derive(Debug, Clone)]
 pub enum TasksChoice {
     /// The job's own task sets.
     Sets(Vec<TaskTable>),
     /// Callers bring the tasks.
     Callers,
+    /// The job trains on the rated calls of applications.
+    Feedback,
 }
 
 impl<'de> Deserialize<'de> for TasksChoice {
@@ -341,13 +347,13 @@ impl<'de> Deserialize<'de> for TasksChoice {
         impl<'de> Visitor<'de> for CallersOrSets {
             type Value = TasksChoice;
             fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-                f.write_str("at least one task set, or \"callers\"")
+                f.write_str("at least one task set, \"callers\" or \"feedback\"")
             }
             fn visit_str<E: serde::de::Error>(self, word: &str) -> Result<Self::Value, E> {
-                if word == "callers" {
-                    Ok(TasksChoice::Callers)
-                } else {
-                    Err(E::invalid_value(Unexpected::Str(word), &self))
+                match word {
+                    "callers" => Ok(TasksChoice::Callers),
+                    "feedback" => Ok(TasksChoice::Feedback),
+                    _ => Err(E::invalid_value(Unexpected::Str(word), &self)),
                 }
             }
             fn visit_seq<A: SeqAccess<'de>>(self, list: A) -> Result<Self::Value, A::Error> {
@@ -368,7 +374,7 @@ impl TasksChoice {
     pub fn sets_mut(&mut self) -> &mut [TaskTable] {
         match self {
             Self::Sets(sets) => sets,
-            Self::Callers => &mut [],
+            Self::Callers | Self::Feedback => &mut [],
         }
     }
 }
@@ -458,6 +464,8 @@ pub struct EvaluateTable {
     greedy: Option<u32>,
     pass_reward: f32,
     patience: u32,
+    /// The held-out tasks of a job on rated calls.
+    heldout: Option<TaskSource>,
 }
 
 /// Default number of sampled episodes in a set's evaluation: their mean is within 0.06 of the model's.
@@ -465,13 +473,22 @@ pub const EVALUATED: u32 = 256;
 
 impl Default for EvaluateTable {
     fn default() -> Self {
-        Self { at_start: false, at_end: false, every: 0, samples: None, greedy: None, pass_reward: 1.0, patience: 0 }
+        Self {
+            at_start: false,
+            at_end: false,
+            every: 0,
+            samples: None,
+            greedy: None,
+            pass_reward: 1.0,
+            patience: 0,
+            heldout: None,
+        }
     }
 }
 
 impl EvaluateTable {
     fn spec(&self) -> EvaluateSpec {
-        let Self { at_start, at_end, every, samples, greedy, pass_reward, patience } = *self;
+        let Self { at_start, at_end, every, samples, greedy, pass_reward, patience, heldout: _ } = *self;
         let spec =
             EvaluateSpec { at_start, at_end, every, samples: 0, greedy: greedy.unwrap_or(0), pass_reward, patience };
         let samples = samples.unwrap_or(if spec.is_some() && spec.greedy == 0 { EVALUATED } else { 0 });
@@ -530,7 +547,11 @@ impl JobFile {
     fn with_keys(mut self, mut keys: serde_json::Value) -> anyhow::Result<Self> {
         json::remove_nulls(&mut keys);
         self.algorithm.fill_parts(self.base_algorithm(), &keys["algorithm"]).context("algorithm")?;
-        ensure!(self.resume || !keys["steps"].is_null(), "missing field `steps`");
+        if self.trains_on_feedback() {
+            self.fill_feedback_defaults(&keys);
+        } else {
+            ensure!(self.resume || !keys["steps"].is_null(), "missing field `steps`");
+        }
         if keys["name"].is_null() {
             self.name = self.model.name().to_string();
         }

@@ -19,8 +19,9 @@ pub struct TaskCount {
 
 impl fmt::Display for TaskCount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "task set {}: {}", self.name, count(self.train, "training task"))?;
-        self.heldout.map_or(Ok(()), |heldout| write!(f, ", {}", count(heldout, "held-out task")))?;
+        let train = (self.train > 0).then(|| count(self.train, "training task"));
+        let counts: Vec<_> = train.into_iter().chain(self.heldout.map(|tasks| count(tasks, "held-out task"))).collect();
+        write!(f, "task set {}: {}", self.name, counts.join(", "))?;
         if self.datasets.is_empty() { Ok(()) } else { write!(f, ", from {}", self.datasets.join(" and ")) }
     }
 }

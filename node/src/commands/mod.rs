@@ -6,6 +6,7 @@ pub mod checkpoint;
 pub mod dashboard;
 pub mod doctor;
 pub mod engine;
+pub mod feedback;
 pub mod group;
 pub mod job;
 pub mod member;

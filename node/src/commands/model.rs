@@ -42,14 +42,18 @@ pub async fn list(client: &AdminClient, json: bool) -> anyhow::Result<()> {
     })
 }
 
-/// `model move`, `use`, `copy` and `drop`, and `checkpoint pin` and `unpin`.
+/// The commands that change a model, and `checkpoint pin` and `unpin`.
 ///
 /// # Errors
 /// When no node runs, or the model's leader refuses, with its reason.
 pub async fn change(client: &AdminClient, model: &ModelName, change: ModelChange, json: bool) -> anyhow::Result<()> {
     let route = routes::CHANGE_MODEL.at(model);
     let changed = match change {
-        ModelChange::Copy { .. } | ModelChange::Pin { .. } | ModelChange::Use { .. } => {
+        ModelChange::Copy { .. }
+        | ModelChange::Pin { .. }
+        | ModelChange::Use { .. }
+        | ModelChange::Promote { .. }
+        | ModelChange::Rollback => {
             client.call_long(route, &change, || "it has two nodes hold the version's weights".into()).await?
         }
         _ => client.call(route, &change).await?,
@@ -62,6 +66,11 @@ pub async fn change(client: &AdminClient, model: &ModelName, change: ModelChange
     print(json, &changed, || match &change {
         ModelChange::Copy { name, .. } => format!("{name} is a copy of {model} at {version}"),
         ModelChange::Use { .. } => format!("{model} serves {version}"),
+        ModelChange::Promote { .. } => format!("{model} serves {version}, and the gate promotes versions that pass"),
+        ModelChange::Rollback => {
+            let restored = if changed.step.is_some() { version.as_str() } else { "its first weights" };
+            format!("{model} serves {restored} again, and nothing is promoted until `starling model promote {model}`")
+        }
         ModelChange::Pin { name, .. } => format!("{version} is pinned as {model}@{name}"),
         ModelChange::Unpin(name) => format!("{version} is no longer pinned as {model}@{name}"),
         ModelChange::Drop => format!("{model} is dropped\n{}", super::store::when_space_returns()),

@@ -1,6 +1,7 @@
 //! `starling status`.
 
 use starling_api::client::AdminClient;
+use starling_api::types::feedback::{describe_applications, describe_version};
 use starling_api::types::machine::{MachineStatus, describe_reasons};
 use starling_api::types::models::{ModelQuery, ModelView};
 use starling_api::types::nodes::{ConnectionKind, describe_device, describe_pause};
@@ -78,6 +79,7 @@ fn rows(status: &Status) -> Vec<(&'static str, String)> {
         rows.extend(volunteers(&view.volunteers, status, wall_clock()).into_iter().map(|text| ("volunteer", text)));
         rows.extend(view.excluded_calls.describe().map(|text| ("excluded", text)));
     }
+    rows.extend(describe_applications(&status.feedback, wall_clock()).into_iter().map(|text| ("feedback", text)));
     if !status.dropped.is_empty() {
         let names: Vec<_> = status.dropped.iter().take(DROPPED_SHOWN).map(ToString::to_string).collect();
         let count = count(status.dropped.len(), "model");
@@ -141,7 +143,11 @@ fn model(view: &ModelView) -> Vec<(&'static str, String)> {
     let term = view.term.map_or("-".into(), |term| term.to_string());
     let mut rows = vec![("model", format!("{}, version {version}, term {term}{leads}", view.model))];
     rows.extend(jobs(view.jobs()).into_iter().map(|text| ("job", text)));
+    let running = view.jobs().iter().find(|job| job.end.is_none());
+    rows.extend(running.and_then(|job| job.gate.decisions.last()).map(|decision| ("gate", decision.to_string())));
     if let Some(replica) = &view.replica {
+        let suspended = if replica.is_promotion_suspended { "; promotion is suspended" } else { "" };
+        rows.extend(replica.promoted.iter().map(|it| ("served", format!("{}{suspended}", describe_version(it)))));
         rows.extend(replica.meeting.iter().map(|wait| ("branches", format!("two branches have met: {wait}"))));
         rows.extend(replica.line.few_generations_left().map(|left| {
             let advice = "`starling model copy` makes a model that starts again at generation 0";

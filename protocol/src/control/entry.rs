@@ -4,12 +4,14 @@ use super::{EvaluationCompleted, JobEnd, ModelFiles, Refusal, StepCommitted};
 use crate::checkpoint::CheckpointKind;
 use crate::codec::Text;
 use crate::deployment::{BundleId, OrderError, SignedOrder, Withdrawal};
-use crate::ids::{JobId, ModelName, NodeId, PolicyVersion};
+use crate::gate::GateDecision;
+use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, Term};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
 use crate::manifest::Manifest;
 use crate::meeting::BranchMerge;
 use crate::pin::PinnedVersion;
+use crate::promotion::Promotion;
 use crate::resume::ResumePoint;
 use crate::roster::{Credential, Roster, RosterError, SignedDecision};
 use crate::signed::Verifier;
@@ -155,6 +157,15 @@ pub enum ControlEntry {
         /// One of its jobs.
         job: JobId,
     },
+    /// A served model adopts weights.
+    VersionPromoted(Box<Promotion>),
+    /// The leader has decided on an evaluated version, and has promoted it if it passed.
+    GateDecided {
+        /// The job that made the version.
+        job: JobId,
+        /// The decision.
+        decision: GateDecision,
+    },
 }
 
 impl Text for ControlEntry {}
@@ -171,10 +182,11 @@ impl ControlEntry {
         }
     }
 
-    /// The record of the version that the entry makes, if it is applied.
+    /// The record of the version that the entry makes, if it is applied in `log_term`.
     #[must_use]
-    pub fn into_step(self) -> Option<StepCommitted> {
+    pub fn into_step(self, log_term: Term) -> Option<StepCommitted> {
         match self {
+            Self::VersionPromoted(promotion) => promotion.step(log_term),
             Self::StepCommitted(step) | Self::JobStarted { restart: Some(step), .. } => Some(*step),
             _ => None,
         }
@@ -237,6 +249,14 @@ impl ControlEntry {
                 Self::VersionPinned { name, pin }
             }
             Self::CheckpointKept { version, kind } => Self::CheckpointKept { version: renumber(version), kind },
+            Self::VersionPromoted(mut promotion) => {
+                promotion.parent = renumber(promotion.parent);
+                promotion.served.version = renumber(promotion.served.version);
+                Self::VersionPromoted(promotion)
+            }
+            Self::GateDecided { job, decision } => {
+                Self::GateDecided { job, decision: GateDecision { version: renumber(decision.version), ..decision } }
+            }
             other => other,
         }
     }

@@ -138,6 +138,7 @@ impl Ledger {
         match rollout.purpose {
             Purpose::Eval { phase, greedy, slot } => self.admit_to_evaluation(verified, phase, greedy, slot),
             Purpose::Train if self.may_be_consumed(&verified, lease.as_ref()) => Admission::Ignored(Surplus::Stale),
+            Purpose::Train if self.job.spec.feedback.is_some() => self.admit_rated_call(verified),
             Purpose::Train if self.job.spec.has_callers_tasks() => self.admit_of_caller(verified, lease.is_some()),
             Purpose::Train => match self.group_for(&verified, lease.as_ref()) {
                 Ok(id) => self.admit_to_group(verified, id, lease.and_then(|lease| lease.other_run)),
@@ -152,6 +153,12 @@ impl Ledger {
         if rollout.job != self.job.job || rollout.model != self.job.spec.model {
             return Err(Admission::Invalid(format!("rollout of job {}, expected {}", rollout.job, self.job.job)));
         }
+        // I5: in any other job, a rollout that names a served model could train on tokens of any age.
+        let served = self.job.spec.feedback.as_ref().filter(|_| rollout.purpose == Purpose::Train).map(|it| &it.served);
+        let answered_by = rollout.recorded.as_ref().map(|recorded| &recorded.model);
+        if answered_by != served {
+            return Err(Admission::Invalid(format!("a rated call of {answered_by:?}, expected one of {served:?}")));
+        }
         // I3: replicas list a rollout until they know that a step consumed it. Admitted again, it would be in a second
         // batch.
         if self.recent_rollouts.is_consumed(verified.id) {
@@ -165,7 +172,8 @@ impl Ledger {
         }
         // I5: no client can have sampled a version that is not committed. A false version would make the rollout seem
         // fresh.
-        let versions = rollout.timelines.versions().map(|(version, _)| version);
+        let sampled = rollout.timelines.versions().map(|(version, _)| rollout.sampled_by(version));
+        let versions = sampled.chain(rollout.recorded.as_ref().map(|recorded| recorded.leased_at));
         match versions.filter(|version| self.lineage.contains(*version)).max() {
             Some(newest) if newest > self.version => {
                 Err(Admission::Invalid(format!("sampled by version {newest}, the newest is {}", self.version)))
@@ -198,7 +206,7 @@ impl Ledger {
     /// One without any is known to be new only by a lease that this ledger gave, or by a group that it opened.
     fn may_be_consumed(&self, verified: &VerifiedRollout, lease: Option<&Lease>) -> bool {
         let is_of_own_group =
-            !self.job.spec.has_callers_tasks() && !self.ids.is_of_former_leader(verified.rollout.group);
+            !self.job.spec.groups_by_task_id() && !self.ids.is_of_former_leader(verified.rollout.group);
         let is_new = is_of_own_group || lease.is_some_and(|lease| !lease.is_adopted);
         self.job.steps > CONSUMED_STEPS_KEPT && !is_new && verified.oldest_version().is_none()
     }

@@ -27,7 +27,7 @@ impl Ledger {
             return false;
         }
         let target = match held.purpose {
-            Purpose::Train if self.job.spec.has_callers_tasks() => self.adopt_of_caller(held),
+            Purpose::Train if self.job.spec.groups_by_task_id() => self.adopt_of_caller(held),
             Purpose::Train => self.adopt_in_group(held),
             Purpose::Eval { .. } => self.adopt_in_evaluation(held),
         };

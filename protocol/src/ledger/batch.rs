@@ -151,13 +151,13 @@ impl Ledger {
     /// that there are, because a model that always or never succeeds would otherwise wait for ever. An incomplete group
     /// gets another attempt first, unless callers bring the tasks, since they may never run that task again.
     fn fallback(&self, selected: Vec<GroupId>) -> Option<Vec<GroupId>> {
-        let has_callers_tasks = self.job.spec.has_callers_tasks();
-        let room_needed = if has_callers_tasks { 1 } else { u64::from(self.job.spec.group_size) };
+        let groups_by_task_id = self.job.spec.groups_by_task_id();
+        let room_needed = if groups_by_task_id { 1 } else { u64::from(self.job.spec.group_size) };
         let has_room = self.accepted() + room_needed <= self.quota_in_use();
         if has_room || !self.leases.is_empty() || self.is_judging() {
             return None;
         }
-        if has_callers_tasks {
+        if groups_by_task_id {
             return Some(self.groups.ids()).filter(|all| !all.is_empty());
         }
         let are_all_whole = self.groups.values().all(|group| self.groups.rules().is_whole(group));
@@ -193,7 +193,7 @@ impl Ledger {
     /// For each set, the positions that are taken and will still be untrained once the batch is committed.
     fn untrained_positions(&self) -> Vec<BTreeSet<u64>> {
         let mut of_sets: Vec<BTreeSet<u64>> = self.orders.iter().map(|order| order.free().clone()).collect();
-        for (_, group) in self.groups.outside_batch() {
+        for (_, group) in self.groups.outside_batch().filter(|_| !self.job.spec.groups_by_task_id()) {
             if let Some(positions) = of_sets.get_mut(group.set) {
                 positions.insert(group.position);
             }
@@ -221,7 +221,7 @@ impl Ledger {
     }
 
     fn drop_stale_groups(&mut self) {
-        if self.job.spec.has_callers_tasks() {
+        if self.job.spec.groups_by_task_id() {
             return self.drop_stale_rollouts_of_callers();
         }
         let is_stale = |group: &OpenGroup| {

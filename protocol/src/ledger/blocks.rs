@@ -46,7 +46,7 @@ impl Ledger {
         let mut given = Vec::new();
         let spec = &self.job.spec;
         let steps_left = spec.steps.saturating_sub(self.job.steps);
-        if spec.has_callers_tasks()
+        if spec.groups_by_task_id()
             || self.evaluation.is_some()
             || spec.staleness_max == 0
             || steps_left < 2

@@ -86,7 +86,9 @@ impl Ledger {
     pub(super) fn drop_stale_rollouts_of_callers(&mut self) {
         let mut stale = Vec::<(GroupId, RolloutId)>::new();
         for (id, group) in self.groups.iter() {
-            let rollouts = group.rollouts.values().filter(|accepted| self.is_stale(Some(accepted.oldest_version)));
+            let rollouts = group.rollouts.values();
+            let rollouts =
+                rollouts.filter(|it| self.is_stale(Some(it.oldest_version)) || it.rollout.has_expired(self.now));
             stale.extend(rollouts.map(|accepted| (id, accepted.id)));
         }
         for (id, rollout) in stale {

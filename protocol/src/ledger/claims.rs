@@ -183,6 +183,9 @@ impl Ledger {
         if self.has_trained_all_steps() {
             return Err(WaitReason::NoJob);
         }
+        if self.job.spec.feedback.is_some() {
+            return Err(WaitReason::TasksOfFeedback);
+        }
         if self.job.spec.has_callers_tasks() {
             return self.check_room_for_caller().map(|()| LeaseTarget::Caller);
         }

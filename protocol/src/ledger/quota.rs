@@ -39,7 +39,7 @@ impl Ledger {
     }
 
     fn quota_at(&self, depth: u32) -> u64 {
-        if self.job.spec.has_callers_tasks() {
+        if self.job.spec.groups_by_task_id() {
             return self.callers_quota();
         }
         let step = self.job.spec.episodes_per_step();
@@ -52,7 +52,7 @@ impl Ledger {
     #[must_use]
     pub fn depth(&self) -> u32 {
         let staleness_max = self.job.spec.staleness_max;
-        if self.job.spec.has_callers_tasks() { staleness_max } else { self.pipeline.depth(staleness_max) }
+        if self.job.spec.groups_by_task_id() { staleness_max } else { self.pipeline.depth(staleness_max) }
     }
 
     /// By how many groups the present depth would be exceeded if `more` groups were opened.

@@ -43,7 +43,7 @@ impl Ledger {
         let spec = &self.job.spec;
         let rules = self.groups.rules();
         // Callers may never complete a group.
-        let waits = !spec.has_callers_tasks() && !planted::has(Bug::OvertakeSlowGroups);
+        let waits = !spec.groups_by_task_id() && !planted::has(Bug::OvertakeSlowGroups);
         let mut candidates: Vec<_> =
             self.groups.iter().filter(|(_, group)| rules.is_ready(group) || (waits && !group.is_overdue)).collect();
         candidates.sort_by_key(|(_, group)| group.rank);
@@ -71,7 +71,7 @@ impl Ledger {
     #[must_use]
     pub fn groups_of_next_step(&self) -> u64 {
         let wanted = u64::from(self.job.spec.groups_per_step);
-        if self.job.spec.has_callers_tasks() {
+        if self.job.spec.groups_by_task_id() {
             return self.whole_groups().min(wanted);
         }
         let next = self.next_step();

@@ -18,9 +18,14 @@ impl Ledger {
     /// The reason why no group is free.
     pub fn handle_group_claim(&mut self, now: Timestamp, client: NodeId) -> Result<Vec<Assignment>, WaitReason> {
         self.expire_leases(now);
-        let target = if self.job.spec.has_callers_tasks() {
+        let spec = &self.job.spec;
+        let target = if spec.has_callers_tasks() {
             Err(WaitReason::TasksOfCallers)
-        } else if self.job.spec.supervised || self.evaluation.is_some() || self.has_trained_all_steps() {
+        } else if spec.supervised
+            || spec.feedback.is_some()
+            || self.evaluation.is_some()
+            || self.has_trained_all_steps()
+        {
             self.next_target(now)
         } else {
             self.empty_group(now).map(LeaseTarget::Group)

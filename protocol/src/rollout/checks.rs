@@ -173,6 +173,7 @@ impl Rollout {
         is_of_former_release: bool,
     ) -> Result<(), RolloutError> {
         let mut calls = BTreeSet::new();
+        let (model, episode) = self.recorded.as_ref().map_or((&self.model, self.episode), |it| (&it.model, it.episode));
         for (timeline, t) in self.timelines.one_by_one().enumerate() {
             for (i, turn) in self.turns_of(timeline) {
                 let Some(r) = &turn.receipt else { continue };
@@ -180,14 +181,14 @@ impl Rollout {
                     // A fork's shared tokens are masked out in all timelines but one. The receipt covers the turn in the
                     // timeline that trains on it, which has the logprobs and versions.
                     let sampled = Sampled {
-                        model: &self.model,
+                        model,
                         prompt: &t.tokens[..from],
                         images: image::spans_before(&t.images, from),
                         tokens: &t.tokens[from..to],
                         logprobs: &t.behaviour_logprobs[from..to],
                         versions: &t.policy_versions[from..to],
                     };
-                    let (signature, episode) = (&receipt.signature, self.episode);
+                    let signature = &receipt.signature;
                     let covers = match is_of_former_release {
                         true => signature.verifies(verifier, Domain::Receipt, &sampled.former_body()),
                         false => receipt.covers(verifier, episode, &sampled),
@@ -195,7 +196,11 @@ impl Rollout {
                     let may_sign = receipt.vouched_for.is_none() || signature.signer == self.gateway;
                     // I5: a gateway could claim tokens, logprobs or versions that no server sampled.
                     if !covers || !may_sign {
-                        return Err(RolloutError::BadReceipt { episode, turn: i, signer: signature.signer });
+                        return Err(RolloutError::BadReceipt {
+                            episode: self.episode,
+                            turn: i,
+                            signer: signature.signer,
+                        });
                     }
                 }
                 // I5: an answer that went well would count as often as its gateway likes.

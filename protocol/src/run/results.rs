@@ -183,7 +183,7 @@ impl ModelState {
     /// The versions of the chain that are kept for any reason, besides the newest ones.
     pub(super) fn named_versions(&self) -> impl Iterator<Item = &PinnedVersion> {
         let checkpoints = self.results.values().flat_map(|results| &results.versions).chain(&self.checkpoints);
-        checkpoints.map(|kept| &kept.weights).chain(self.pins.iter().map(|(_, pin)| pin))
+        checkpoints.map(|kept| &kept.weights).chain(self.pins.iter().map(|(_, pin)| pin)).chain(&self.promotions.kept)
     }
 
     /// The files of runs that must not get lost, and those from which jobs are going to start.
@@ -231,7 +231,7 @@ impl ModelState {
 
     /// Gives each run of release 0.6.0 its own results. That release had one list of checkpoints for all runs, and what
     /// one run began with may be all that is left of another's last step.
-    pub(super) fn file_released_runs(&mut self) {
+    pub(crate) fn file_released_runs(&mut self) {
         if !self.results.is_empty() {
             return;
         }
@@ -254,7 +254,7 @@ impl ModelState {
     }
 
     /// Moves the newest version, the optimizer state and the checkpoints to the results of their run.
-    pub(super) fn file_current_run(&mut self) {
+    pub(crate) fn file_current_run(&mut self) {
         if let Some(run) = self.runs().iter().find(|run| run.is_current()) {
             let mut results = run.results.cloned().unwrap_or_default();
             let newest = run.optimizer_state_at(run.last_step());

@@ -91,6 +91,35 @@ pub enum StartError {
     OtherWeights,
 }
 
+impl StepCommitted {
+    /// The record of a version that has existing `weights`, and that no training made.
+    pub(crate) fn restart(
+        term: Term,
+        (parent, version): (PolicyVersion, PolicyVersion),
+        weights: &Weights,
+        holders: Vec<NodeId>,
+        at: Timestamp,
+    ) -> Self {
+        Self {
+            job: JobId::default(),
+            term,
+            parent,
+            version,
+            weights: weights.weights.clone(),
+            weights_delta: weights.adapters.clone(),
+            optimizer_state: None,
+            holders,
+            consumed: Vec::new(),
+            scores: Vec::new(),
+            sets: Vec::new(),
+            at,
+            metrics: Default::default(),
+            merged: None,
+            outcomes: Vec::new(),
+        }
+    }
+}
+
 impl Run<'_> {
     fn last_point(&self) -> Result<StartPoint, StartError> {
         let step = self.last_step();
@@ -167,23 +196,8 @@ impl ModelState {
         holders: Vec<NodeId>,
         at: Timestamp,
     ) -> Option<StepCommitted> {
-        (!self.serves(point)).then(|| StepCommitted {
-            job: JobId::default(),
-            term,
-            parent: self.version,
-            version: self.lineage.next(self.version),
-            weights: point.weights.weights.clone(),
-            weights_delta: point.weights.adapters.clone(),
-            optimizer_state: None,
-            holders,
-            consumed: Vec::new(),
-            scores: Vec::new(),
-            sets: Vec::new(),
-            at,
-            metrics: Default::default(),
-            merged: None,
-            outcomes: Vec::new(),
-        })
+        let versions = (self.version, self.lineage.next(self.version));
+        (!self.serves(point)).then(|| StepCommitted::restart(term, versions, &point.weights, holders, at))
     }
 
     /// Applies [`ControlEntry::JobStarted`](crate::control::ControlEntry::JobStarted).
@@ -345,7 +359,8 @@ impl ModelState {
     #[must_use]
     pub fn source(&self) -> Option<&Manifest> {
         let is_copy = self.fork.is_some() || self.model.as_ref().is_some_and(|name| name.original() != *name);
-        if self.source.is_some() || is_copy || self.jobs.iter().any(|job| job.started.is_some()) {
+        let is_served = self.promotions.current().is_some();
+        if self.source.is_some() || is_copy || is_served || self.jobs.iter().any(|job| job.started.is_some()) {
             return self.source.as_ref();
         }
         match self.jobs.iter().find(|job| job.steps > 0) {

@@ -68,4 +68,6 @@ pub struct FoundVersion {
     pub ancestors: Vec<(JobStatus, u64)>,
     /// What is kept of its training, if that was asked for.
     pub point: Option<ResumePoint>,
+    /// Its held-out score, if a job with a gate has evaluated it.
+    pub score: Option<crate::promotion::HeldOutScore>,
 }

@@ -97,7 +97,11 @@ impl Ask {
             self,
             Self::Propose { .. }
                 | Self::Job(
-                    JobAsk::Claim { .. } | JobAsk::ClaimForTask | JobAsk::ClaimGroup(_) | JobAsk::Collection { .. }
+                    JobAsk::Claim { .. }
+                        | JobAsk::ClaimForTask
+                        | JobAsk::ClaimGroup(_)
+                        | JobAsk::Collection { .. }
+                        | JobAsk::ClaimForRatings { .. }
                 )
         )
     }
@@ -175,6 +179,15 @@ pub enum JobAsk {
     /// Give me all episodes of one group of this job. Only the first assignment has the task's line. An untrusted node
     /// gets a single episode.
     ClaimGroup(JobId),
+    /// Give me episodes for calls whose ratings are final.
+    ClaimForRatings {
+        /// The job for which the caller has chosen the calls.
+        job: JobId,
+        /// The application that made them.
+        application: String,
+        /// Their number.
+        want: u32,
+    },
 }
 
 /// The code for which a client claims episodes.
@@ -231,6 +244,8 @@ pub enum WaitReason {
     Supervised,
     /// The job is a script's, and the caller would run other code.
     OfScript,
+    /// The job trains on rated calls, and has episodes for agents only while it evaluates.
+    TasksOfFeedback,
 }
 
 /// State of one member of a group that may have lost its quorum for good.

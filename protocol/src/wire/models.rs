@@ -1,7 +1,9 @@
 //! Questions to any node about the mesh and its models: [`ModelsCall`] → [`ModelsReply`].
 
 use super::episodes::{EpisodesCall, EpisodesReply};
+use super::feedback::{FeedbackCall, FeedbackReply};
 use super::history::{HistoryCall, HistoryReply};
+use crate::feedback::FeedbackSpec;
 use crate::ids::{JobId, ModelId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::JobSpec;
 use crate::lineage::Branch;
@@ -15,7 +17,7 @@ use crate::volunteers::{CreditPage, Volunteers};
 use serde::{Deserialize, Serialize};
 
 /// A model of the mesh with its group, as one member sees it.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct ModelAnnouncement {
     /// The model's name.
     pub model: ModelName,
@@ -62,6 +64,9 @@ pub struct ModelAnnouncement {
     /// The model from whose training this one was forked.
     #[serde(default)]
     pub fork_of: Option<ModelName>,
+    /// The settings of the running job, if it trains on rated calls. Gateways record calls only while they know of one.
+    #[serde(default)]
+    pub feedback: Option<Box<FeedbackSpec>>,
 }
 
 impl ModelAnnouncement {
@@ -128,6 +133,8 @@ pub enum ModelsCall {
     },
     /// Create this model for me, since I am not a server.
     Create(Box<ModelSeed>),
+    /// A request about the calls that you have recorded.
+    Feedback(FeedbackCall),
 }
 
 /// Answer to a [`ModelsCall`]: the clock, and what was asked for.
@@ -159,6 +166,8 @@ pub struct ModelsReply {
     pub history: HistoryReply,
     /// To [`ModelsCall::Create`]: why the model was not created.
     pub refusal: Option<String>,
+    /// To [`ModelsCall::Feedback`].
+    pub feedback: Option<FeedbackReply>,
 }
 
 /// An address at which a node does not reach another.

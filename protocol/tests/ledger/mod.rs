@@ -10,6 +10,7 @@ mod judging;
 mod long_episodes;
 mod long_jobs;
 mod order;
+mod ratings;
 mod schedule;
 mod sets;
 mod stragglers;

@@ -60,7 +60,7 @@ impl Model {
 
     pub(super) fn try_apply(&mut self, entry: ControlEntry) -> Applied {
         let applied = self.state.apply(TERM, &entry);
-        self.records.extend(entry.clone().into_step().filter(|_| applied == Applied::Yes));
+        self.records.extend(entry.clone().into_step(TERM).filter(|_| applied == Applied::Yes));
         self.log.push(entry);
         applied
     }

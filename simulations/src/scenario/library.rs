@@ -42,6 +42,8 @@ pub const ALL: &[(&str, &str)] = &[
     ("thin-links", include_str!("../../scenarios/thin-links.toml")),
     ("two-models", include_str!("../../scenarios/two-models.toml")),
     ("learn-together", include_str!("../../scenarios/learn-together.toml")),
+    ("ratings", include_str!("../../scenarios/ratings.toml")),
+    ("ratings-drawn", include_str!("../../scenarios/ratings-drawn.toml")),
     ("partner-done", include_str!("../../scenarios/partner-done.toml")),
     ("dishonest", include_str!("../../scenarios/dishonest.toml")),
     ("strangers", include_str!("../../scenarios/strangers.toml")),

@@ -305,6 +305,8 @@ pub struct Job {
     pub models: u32,
     /// Whether all models learn from the first one's episodes, each in a role.
     pub together: bool,
+    /// Whether the first model learns from users who call its served model through the clients, and rate the answers.
+    pub ratings: bool,
     /// Groups in a step.
     pub groups_per_step: u32,
     /// Episodes in a group.
@@ -371,6 +373,7 @@ impl Default for Job {
         Self {
             models: 1,
             together: false,
+            ratings: false,
             groups_per_step: 4,
             group_size: 4,
             steps: 1_000_000,

@@ -11,7 +11,7 @@ use rand_chacha::ChaCha8Rng;
 use starling_core::NodeCore;
 use starling_core::client::{Client, ClientConfig, CompletionEvent, SealError};
 use starling_core::runtime::spawn;
-use starling_protocol::assignment::Assignment;
+use starling_protocol::assignment::{Assignment, Purpose};
 use starling_protocol::collection::CALLERS_SET;
 use starling_protocol::image::{Image, ImageSpan, png_frame};
 use starling_protocol::penalties::Penalties;
@@ -269,62 +269,17 @@ impl Agent {
         let max_tokens =
             self.turn_tokens.unwrap_or_else(|| self.rng.random_range(self.job.tokens.0..=self.job.tokens.1));
         let tries_uncheckable = self.job.strangers == StrangersWork::Checked && self.job.lengths.is_none();
+        let (model, episode) = (part.assignment.model.clone(), part.assignment.episode);
         let request = Generate {
-            model: part.assignment.model.clone(),
-            prompt,
-            temperature: 1.0,
-            top_p: 1.0,
             top_k: if tries_uncheckable && self.rng.random_bool(0.1) { 5 } else { 0 },
-            min_p: 0.0,
-            penalties: Penalties::default(),
-            logit_bias: Vec::new(),
-            grammar: None,
-            seed: self.rng.random(),
-            drawn: 0,
-            max_tokens,
-            stop_token_ids: Vec::new(),
-            top_logprobs: 0,
-            episode: part.assignment.episode,
             call: u32::try_from(part.tree.turns()).unwrap_or(u32::MAX),
             lease: part.assignment.signed_lease().map(Box::new),
-            oldest_version: Default::default(),
-            can_move: false,
-            priority: 0,
             images: plan.images.clone(),
             is_buffered: !part.assignment.seed.is_multiple_of(3),
+            ..plain_request(model, episode, prompt, (self.rng.random(), max_tokens))
         };
-        let started = Instant::now();
-        let mut generation = self.client.generate(request).await.ok()?;
-        let mut completion = Completion::default();
-        let (finish, receipt) = loop {
-            let event = generation.next().await?;
-            if matches!(event, Ok(CompletionEvent::Restart(_))) {
-                completion = Completion::default();
-            }
-            match event {
-                Ok(CompletionEvent::Tokens(tokens) | CompletionEvent::Restart(tokens)) => {
-                    for t in tokens {
-                        completion.tokens.push(t.id);
-                        completion.logprobs.push(t.logprob);
-                        completion.versions.push(t.version);
-                    }
-                }
-                Ok(CompletionEvent::Progress(_)) => {}
-                Ok(CompletionEvent::End { finish, receipt }) => break (finish, receipt),
-                Err(error) => {
-                    tracing::debug!(%error, "an answer failed");
-                    return None;
-                }
-            }
-        };
+        let (completion, info) = complete(&self.client, request).await?;
         let text = completion.tokens.iter().take(64).map(|t| format!("{t:02x}")).collect::<String>();
-        let info = TurnInfo {
-            finish,
-            temperature: 1.0,
-            duration_ms: u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX),
-            receipt,
-            agent: MAIN_AGENT.into(),
-        };
         part.tree.end_call(&plan, &new, completion, &message("assistant", &text), info);
         Some(text)
     }
@@ -359,6 +314,8 @@ impl Agent {
             let live = core.invited().holders().len();
             let promised = replication.min(live);
             match self.client.seal_together(rollouts.clone()).await {
+                // No step consumes an evaluation's rollouts, so the checkers would take their deletion for a loss.
+                Ok(_) if self.parts[0].assignment.purpose != Purpose::Train => return Outcome::Ended,
                 Ok(ids) => {
                     ids.into_iter().for_each(|id| self.acknowledged(id, promised));
                     return Outcome::Ended;
@@ -445,6 +402,69 @@ impl Agent {
             Err(_) => Outcome::Aborted("a forgery was refused"),
         }
     }
+}
+
+/// The first call of an episode without a lease.
+pub(super) fn plain_request(
+    model: ModelName,
+    episode: EpisodeId,
+    prompt: Vec<u32>,
+    (seed, max_tokens): (u64, u32),
+) -> Generate {
+    Generate {
+        model,
+        prompt,
+        temperature: 1.0,
+        top_p: 1.0,
+        top_k: 0,
+        min_p: 0.0,
+        penalties: Penalties::default(),
+        logit_bias: Vec::new(),
+        grammar: None,
+        seed,
+        drawn: 0,
+        max_tokens,
+        stop_token_ids: Vec::new(),
+        top_logprobs: 0,
+        episode,
+        call: 0,
+        lease: None,
+        oldest_version: Default::default(),
+        can_move: false,
+        priority: 0,
+        images: Vec::new(),
+        is_buffered: false,
+    }
+}
+
+/// The whole answer to `request`; `None` when no server answered.
+pub(super) async fn complete(client: &Client, request: Generate) -> Option<(Completion, TurnInfo)> {
+    let started = Instant::now();
+    let mut generation = client.generate(request).await.ok()?;
+    let mut completion = Completion::default();
+    let (finish, receipt) = loop {
+        let event = generation.next().await?;
+        if matches!(event, Ok(CompletionEvent::Restart(_))) {
+            completion = Completion::default();
+        }
+        match event {
+            Ok(CompletionEvent::Tokens(tokens) | CompletionEvent::Restart(tokens)) => {
+                for t in tokens {
+                    completion.tokens.push(t.id);
+                    completion.logprobs.push(t.logprob);
+                    completion.versions.push(t.version);
+                }
+            }
+            Ok(CompletionEvent::Progress(_)) => {}
+            Ok(CompletionEvent::End { finish, receipt }) => break (finish, receipt),
+            Err(error) => {
+                tracing::debug!(%error, "an answer failed");
+                return None;
+            }
+        }
+    };
+    let duration_ms = u32::try_from(started.elapsed().as_millis()).unwrap_or(u32::MAX);
+    Some((completion, TurnInfo { finish, temperature: 1.0, duration_ms, receipt, agent: MAIN_AGENT.into() }))
 }
 
 /// A log-normal number with the mean 1, by the Box–Muller transform.

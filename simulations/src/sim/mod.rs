@@ -18,6 +18,7 @@ mod member;
 mod names;
 mod node;
 mod observer;
+mod ratings;
 mod recorder;
 mod setup;
 mod sharing;

@@ -7,6 +7,7 @@ use super::disk::SimDisk;
 use super::key::{SimKey, invitation};
 use super::liar::{self, Lies};
 use super::member::Member;
+use super::ratings::{self, Calls, RecordingsDisk};
 use super::recorder::Recorder;
 use super::watcher;
 use crate::event::{Event, NodeIx};
@@ -38,6 +39,7 @@ pub(crate) struct SimNode {
     pub(crate) group: NodeGroup,
     pub(crate) clock: SimClock,
     pub(crate) disk: Arc<SimDisk>,
+    recordings: Arc<RecordingsDisk>,
     pub(crate) slowness: Slowness,
     /// Additional time of every use of its disk.
     pub(crate) disk_delay: Duration,
@@ -101,7 +103,7 @@ impl SimNode {
         group: NodeGroup,
         device: Device,
         start: Instant,
-        recorder: &Recorder,
+        (recorder, calls): (&Recorder, &Calls),
     ) -> Self {
         let id = SimKey::named(&name).0;
         let disk = Arc::new(SimDisk::new(ix, recorder.clone()));
@@ -112,6 +114,7 @@ impl SimNode {
             group,
             clock: SimClock::new(start),
             disk,
+            recordings: Arc::new(RecordingsDisk::new(ix, calls.clone(), recorder.clone())),
             slowness: Slowness::none(),
             disk_delay: Duration::ZERO,
             lies: Vec::new(),
@@ -224,10 +227,14 @@ impl SimNode {
             if self.group.role.serves() || core.has(Role::Witness) {
                 watcher::start(&core, ix, &recorder);
             }
+            if job.ratings && slots > 0 {
+                let served = super::setup::served_name(super::setup::FIRST_MODEL)?;
+                ratings::start(&core, self.recordings.clone(), (served, seed), shutdown.clone()).await?;
+            }
             if slots > 0 {
                 agent::start(&core, ix, slots as usize, job, &recorder);
             }
-            Ok::<_, starling_core::consensus::GroupError>(core)
+            Ok::<_, Box<dyn std::error::Error + Send + Sync>>(core)
         });
         let core = Box::pin(started).await.map_err(|e| format!("{} does not start: {e}", self.name))?;
         self.running =
@@ -320,11 +327,13 @@ impl SimNode {
         drop(running);
         if power_loss {
             self.disk.lose_power();
+            self.recordings.store.crash();
         }
         let disk_lost = lost != Lost::Nothing;
         recorder.record(Event::Crashed { node: self.ix, power_loss, disk_lost });
         if disk_lost {
             self.disk = Arc::new(SimDisk::new(self.ix, recorder.clone()));
+            self.recordings = Arc::new(self.recordings.lose());
         }
         if lost == Lost::DiskAndKey {
             self.lives += 1;

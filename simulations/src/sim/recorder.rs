@@ -97,6 +97,10 @@ impl Recorder {
         // The checkers let nodes delete unused rollouts once a job has ended, which the first run does first.
         let mut of_first_run = scenario.clone();
         of_first_run.job.steps = scenario.job.earlier_runs.first().copied().unwrap_or(scenario.job.steps);
+        let mut checkers = invariants::all(&of_first_run, seed);
+        // Rated calls have no tasks that could be in order, and I13 knows only the models that have jobs.
+        let needs_tasks = |name: &str| name.starts_with("each pass over the tasks") || name.starts_with("I13");
+        checkers.retain(|checker| !(scenario.job.ratings && needs_tasks(checker.name())));
         let state = State {
             ids,
             names,
@@ -113,7 +117,7 @@ impl Recorder {
             messages: 0,
             oracle: Oracle::new(scenario),
             meter: Meter::new(scenario),
-            checkers: invariants::all(&of_first_run, seed),
+            checkers,
             violations: Vec::new(),
             kept: keep.then(EventLog::default),
             unsynced: BTreeSet::new(),
@@ -166,6 +170,13 @@ impl Recorder {
     /// Whether a property is broken.
     pub(crate) fn is_violated(&self) -> bool {
         !self.lock().violations.is_empty()
+    }
+
+    /// Ends the run because of a promise that is checked outside its events.
+    pub(crate) fn violate(&self, invariant: &'static str, conflict: String) {
+        let (at_s, state) = (self.now().as_secs_f64(), &mut *self.lock());
+        state.violations.push(Violation { invariant, at_s, event: state.events, conflict });
+        self.alarm.notify_one();
     }
 
     /// Records an event.

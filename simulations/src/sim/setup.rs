@@ -8,11 +8,15 @@ use starling_core::NodeCore;
 use starling_core::runtime::NodeScope;
 use starling_protocol::ModelName;
 use starling_protocol::control::ControlEntry;
-use starling_protocol::job::{CollectionRule, EvaluateSpec, JobSpec, Sampling, TaskSetSpec, TrainerSpec};
+use starling_protocol::feedback::{FeedbackSpec, HELDOUT_SET};
+use starling_protocol::job::{
+    CollectionRule, EVALUATIONS_MAX, EvaluateSpec, JobSpec, Sampling, TaskSetSpec, TrainerSpec,
+};
 use starling_protocol::manifest::Manifest;
+use starling_protocol::promotion::{Promotion, PromotionKind, ServedVersion};
 use starling_protocol::role::{RoleSpec, Roles};
 use starling_protocol::roster::Strangers;
-use starling_protocol::run::Start;
+use starling_protocol::run::{Start, Weights};
 use starling_protocol::timeline::HistoryRule;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -23,6 +27,8 @@ use tokio::time::sleep;
 pub(crate) const TASKS: u32 = 64;
 /// The model that may have a twin.
 pub(crate) const FIRST_MODEL: &str = "model-1";
+/// The end of the name of a model's served model.
+pub(crate) const SERVED_SUFFIX: &str = "-served";
 /// Pause before the operator tries again.
 const RETRY: Duration = Duration::from_millis(500);
 
@@ -34,6 +40,10 @@ pub(crate) fn model_names(job: &Job) -> Vec<ModelName> {
 /// The name by which the checkers know the twin of `model`. The nodes know both by one name.
 pub(crate) fn twin_name(model: &ModelName) -> ModelName {
     ModelName::new(format!("{model}-twin")).unwrap_or_else(|_too_long| model.clone())
+}
+
+pub(crate) fn served_name(model: &str) -> Result<ModelName, Box<dyn std::error::Error + Send + Sync>> {
+    Ok(ModelName::new(format!("{model}{SERVED_SUFFIX}"))?)
 }
 
 /// The task set of every job.
@@ -79,6 +89,13 @@ pub(crate) async fn submit(
         sleep(RETRY).await;
     };
     let mut last = spec(&model, &job, seed, train);
+    while job.ratings
+        && model.as_str() == FIRST_MODEL
+        && let Err(why) = of_node.run(serve(&core, &mut last, &weights, &recorder)).await
+    {
+        tracing::debug!(%model, why = why.to_string(), "the model is not served yet");
+        sleep(RETRY).await;
+    }
     while !job.earlier_runs.is_empty() && last.start.is_none() {
         let source = core.groups().state(&model).and_then(|states| states.get().source().cloned());
         last.start = source.map(|source| Box::new(Start::Source(source)));
@@ -99,6 +116,35 @@ pub(crate) async fn submit(
     if !is_twin {
         recorder.job_begins(model);
     }
+}
+
+/// Creates the served model of `spec`, which becomes a job on its rated calls with a gate.
+async fn serve(
+    core: &Arc<NodeCore>,
+    spec: &mut JobSpec,
+    weights: &[u8],
+    recorder: &Recorder,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let served = served_name(spec.model.as_str())?;
+    recorder.first_weights(served.clone(), hash_of_weights(weights));
+    if core.models().get(&served).is_none() {
+        create(core, &served, weights, BTreeMap::from([("config.json".to_owned(), config_of(&served))])).await?;
+    }
+    let status = core.status_at_leader(&served).await?;
+    let (version, at, dtype) = (Default::default(), (core.clock())(), spec.trainer.dtype);
+    let first = ServedVersion { version, at, kind: PromotionKind::First, source: None, score: None, dtype };
+    let weights = Weights { weights: status.weights.clone().ok_or("no weights")?, adapters: None };
+    let entry = ControlEntry::VersionPromoted(Box::new(Promotion::new(&status, first, weights)));
+    core.models().propose(&served, entry).await?;
+
+    // The rewards of simulated episodes are noise, so every version is to pass.
+    spec.feedback = Some(Box::new(FeedbackSpec { margin: 1.0, settle_ms: 1000, ..FeedbackSpec::new(served) }));
+    spec.evaluate = EvaluateSpec { at_start: true, every: 4, samples: 4, ..EvaluateSpec::default() };
+    (spec.collection, spec.steps) = (CollectionRule::Episodes, spec.steps.min(4 * EVALUATIONS_MAX));
+    for set in &mut spec.tasks {
+        (set.name, set.heldout) = (HELDOUT_SET.into(), Some(set.train.clone()));
+    }
+    Ok(())
 }
 
 async fn create(
@@ -149,6 +195,7 @@ pub(crate) fn spec(model: &ModelName, job: &Job, seed: u64, train: Manifest) -> 
         start: None,
         origin: None,
         clients: None,
+        feedback: None,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),

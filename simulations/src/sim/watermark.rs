@@ -11,7 +11,8 @@ pub(super) struct Watermark(u32);
 
 impl Watermark {
     pub(super) fn of(model: &ModelName) -> Self {
-        Self(MARKED | u32::from(Hash::of(model.as_str().as_bytes()).0[0]))
+        let trained = model.as_str().trim_end_matches(super::setup::SERVED_SUFFIX);
+        Self(MARKED | u32::from(Hash::of(trained.as_bytes()).0[0]))
     }
 
     pub(super) fn put_on(self, logprob: f32) -> f32 {

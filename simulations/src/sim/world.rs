@@ -7,6 +7,7 @@ use super::faults::{self, Cut, CutSet, Cuts};
 use super::liar::{self, Lies};
 use super::node::{Around, Lost, SimNode};
 use super::observer::Tap;
+use super::ratings::Calls;
 use super::recorder::{Recorded, Recorder};
 use super::setup;
 use crate::event::{Event, NodeIx};
@@ -82,6 +83,7 @@ pub(crate) struct World {
     rng: ChaCha8Rng,
     network: Arc<MemoryNetwork>,
     recorder: Recorder,
+    calls: Calls,
     nodes: Vec<SimNode>,
     models: Vec<ModelName>,
     faults: Vec<Fault>,
@@ -147,10 +149,11 @@ impl World {
         let ids = names.iter().zip(0_u32..).map(|((name, _), i)| (id(name), NodeIx(i)));
         let recorder = Recorder::new(start, ids, (&scenario, seed), keep);
         let lies: Vec<_> = scenario.liars.iter().map(Lies::of).collect();
+        let calls = Calls::default();
         let nodes = names.iter().zip(0_u32..).map(|((name, g), i)| {
             let group = scenario.nodes[*g].clone();
             let device = scenario.device(&group);
-            let mut node = SimNode::new(NodeIx(i), name.clone(), group, device, start, &recorder);
+            let mut node = SimNode::new(NodeIx(i), name.clone(), group, device, start, (&recorder, &calls));
             let of_node = scenario.liars.iter().zip(&lies).filter(|(liar, _)| liar.nodes.contains(name));
             node.lies = of_node.map(|(_, lies)| lies.clone()).collect();
             node
@@ -170,6 +173,7 @@ impl World {
             rng: ChaCha8Rng::seed_from_u64(seed ^ 0x0005_74a6),
             network,
             recorder,
+            calls,
             nodes,
             models: setup::model_names(&scenario.job),
             faults: plan::faults(&scenario, seed),
@@ -509,6 +513,7 @@ impl World {
         let down: Vec<NodeIx> =
             self.nodes.iter().filter(|n| !n.is_up() && !gone.contains(&n.ix)).map(|n| n.ix).collect();
         self.recorder.record(Event::Healed);
+        self.calls.heal();
         for node in down {
             self.start(node).await;
         }
@@ -544,6 +549,9 @@ impl World {
     fn is_converged(&self, steps_at_heal: u64) -> bool {
         if self.scenario.mode == Mode::Membership {
             return self.all_know_all();
+        }
+        if !self.calls.are_settled(|gateway| self.nodes[gateway.0 as usize].is_up()) {
+            return false;
         }
         let servers = self.live_servers();
         let done = self.jobs_done();
@@ -582,6 +590,9 @@ impl World {
             message: &message,
             converged,
         };
+        if !self.recorder.is_violated() {
+            self.calls.check_settled(|gateway| self.nodes[gateway.0 as usize].is_up(), &self.recorder);
+        }
         let recorded = self.recorder.finish(&end);
         let traffic = self.nodes.iter().map(|n| self.network.counters(n.id)).collect();
         let everyone: Vec<NodeIx> = self.nodes.iter().map(|n| n.ix).collect();

@@ -646,6 +646,7 @@ fn audit_finds_episodes_that_ended_for_one_model_only(store: SharedStore) {
     let job = JobId([1; 16]);
     let sealed = |episode: u8, with: u8| {
         let rollout = Rollout {
+            recorded: None,
             job,
             model: name("m"),
             episode: EpisodeId([episode; 16]),

@@ -235,7 +235,8 @@ impl Job {
             evaluation_metrics: job.evaluations.iter().map(|it| Point::of_evaluation(it, 0.0).values).collect(),
             awaits_evaluation: job.awaits_evaluation,
             submitted: job.at,
-            group_size: (!job.callers && !is_supervised && job.group_size > 0).then_some(job.group_size),
+            group_size: (!job.callers && job.feedback.is_none() && !is_supervised && job.group_size > 0)
+                .then_some(job.group_size),
             best: job.best,
             warm_start: job.settings.as_ref().and_then(|settings| settings.warm_start),
             straggler_timeout_s: job.settings.as_ref().and_then(|settings| settings.straggler_timeout_s),

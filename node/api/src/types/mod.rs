@@ -4,6 +4,7 @@ pub mod agents;
 pub mod dashboard;
 pub mod doctor;
 pub mod episode_export;
+pub mod feedback;
 pub mod fit;
 pub mod jobs;
 pub mod machine;

@@ -6,6 +6,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use starling_protocol::deployment::DeploymentsReport;
 use starling_protocol::manifest::Manifest;
+use starling_protocol::promotion::ServedVersion;
 use starling_protocol::record::Fitness;
 use starling_protocol::run::RunStep;
 use starling_protocol::set_aside::SetAside;
@@ -112,6 +113,12 @@ pub struct Replica {
     pub ledger: Option<LedgerStatus>,
     /// The model's jobs in the order of submission.
     pub jobs: Vec<JobStatus>,
+    /// The version that applications get, if a job has named the model in `serve`.
+    #[serde(default)]
+    pub promoted: Option<ServedVersion>,
+    /// Whether a rollback keeps the gate from promoting.
+    #[serde(default)]
+    pub is_promotion_suspended: bool,
     /// The pinned versions by name.
     #[serde(default)]
     pub pins: BTreeMap<String, PolicyVersion>,
@@ -178,6 +185,8 @@ impl ModelView {
             set_aside: SetAsideVersion::list(&status.set_aside),
             meeting: status.meeting,
             served: status.served,
+            promoted: status.promotions.current().cloned(),
+            is_promotion_suspended: status.promotions.is_suspended,
         });
         Self { model, member, version, term, leader, volunteers, excluded_calls, replica }
     }
@@ -278,6 +287,15 @@ pub enum ModelChange {
         /// Left out: the job's newest.
         version: Option<String>,
     },
+    /// Gives a version to a served model, and lets the gate promote again after a rollback. Only an owner may.
+    Promote {
+        /// Left out: the newest.
+        version: Option<String>,
+        /// Left out: the model that the version's job names in `serve`.
+        to: Option<ModelName>,
+    },
+    /// Gives a served model its previous weights again, and suspends promotion. Only an owner may.
+    Rollback,
 }
 
 /// A model that was changed.

@@ -7,6 +7,7 @@ use super::nodes::{Connection, Reach};
 use super::waits::Wait;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use starling_protocol::feedback::ApplicationCounts;
 use starling_protocol::node_status::{ClientCounts, MaintenanceStatus, SlowPeer};
 use starling_protocol::record::{DeviceRecord, HostedModel, Intake, Pause};
 use starling_protocol::{Hash, JobId, ModelName, NodeId, Timestamp};
@@ -80,6 +81,9 @@ pub struct Status {
     /// A sentence for each notification target whose last delivery failed.
     #[serde(default)]
     pub notification_failures: Vec<String>,
+    /// The calls that this node has recorded, by application.
+    #[serde(default)]
+    pub feedback: BTreeMap<String, ApplicationCounts>,
 }
 
 /// Whether a running job commits steps, as this node sees it.

@@ -165,6 +165,7 @@ impl From<Blocker> for Reason {
             Blocker::SoundAgents => Self::AgentsFail,
             Blocker::Clients => Self::NoClient,
             Blocker::Judges => Self::JudgeFails,
+            Blocker::Ratings => Self::Other,
         }
     }
 }

@@ -212,6 +212,7 @@ fn seal(series: u32, i: u32, tokens: usize, model: &ModelName, signer: &dyn Sign
     };
     let now = starling_api::wall_clock();
     let rollout = Rollout {
+        recorded: None,
         job: JobId::default(),
         model: model.clone(),
         episode,

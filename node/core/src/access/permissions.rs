@@ -85,6 +85,9 @@ actions! {
     MoveModel: Member, "move {}";
     DropModel: Member, "drop {}";
     PinVersion: Member, "pin a version of {}";
+    PromoteVersion: Member, "promote a version of {}";
+    SealRatings: Member, "bring rated calls for {}";
+    ReachRecordings: Member, "rate, count or forget recorded calls";
     /// The server also checks that the caller leads the current term.
     GiveParts: Member, "have others compute gradients of {}";
     LogAsLeader: Lead, "speak for the leader of {}";
@@ -151,6 +154,7 @@ impl Request {
             }
             Self::Models(ModelsCall::Trained(_)) => (Action::AskTrained, None),
             Self::Models(ModelsCall::Credit { model, .. }) => (Action::AskCredit, Some(model)),
+            Self::Models(ModelsCall::Feedback(_)) => (Action::ReachRecordings, None),
             Self::Models(ModelsCall::Unreached) => (Action::ReadUnreached, None),
             Self::Models(ModelsCall::Decided(_)) => (Action::Decide, None),
             Self::Parts(call) => (Action::GiveParts, Some(&call.model)),
@@ -168,6 +172,7 @@ fn action_of(ask: &Ask) -> Action {
             | JobAsk::Collection { .. }
             | JobAsk::TaskLine { .. },
         ) => Action::RunEpisodes,
+        Ask::Job(JobAsk::ClaimForRatings { .. }) => Action::SealRatings,
         Ask::Job(JobAsk::Announce { .. }) => Action::AnnounceRollouts,
         Ask::Job(JobAsk::Abort { .. } | JobAsk::AgentFailed { .. }) => Action::GiveBack,
         Ask::Job(JobAsk::VolunteerFailed { .. }) => Action::ReportVolunteer,
@@ -183,6 +188,7 @@ fn action_of(ask: &Ask) -> Action {
             ControlEntry::ModelMoved { .. } => Action::MoveModel,
             ControlEntry::ModelDropped => Action::DropModel,
             ControlEntry::VersionPinned { .. } | ControlEntry::SetAsideDeleted { .. } => Action::PinVersion,
+            ControlEntry::VersionPromoted(_) => Action::PromoteVersion,
             ControlEntry::Decided(_) => Action::Decide,
             // I6: steps are fenced by their leader's term, and only the leader itself proposes them. What is true of a
             // job, an agent or a newcomer is for the leader to find, too.
@@ -192,6 +198,7 @@ fn action_of(ask: &Ask) -> Action {
             | ControlEntry::CheckpointKept { .. }
             | ControlEntry::JobStarted { .. }
             | ControlEntry::JobFailed { .. }
+            | ControlEntry::GateDecided { .. }
             | ControlEntry::BranchMerged(_)
             | ControlEntry::AgentWithdrawn { .. }
             | ControlEntry::AgentPromoted { .. }

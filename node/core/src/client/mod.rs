@@ -644,6 +644,9 @@ fn describe(model: &ModelName, wait: &WaitReason) -> String {
         WaitReason::OfScript => format!(
             "{model}: its job belongs to a script, and takes other agents only with `clients = \"any\"` or if they are deployed while it runs"
         ),
+        WaitReason::TasksOfFeedback => {
+            format!("{model}: its job trains on rated calls, and needs agents only to evaluate")
+        }
         WaitReason::ShutOut => format!("{model}: an owner shut this node out"),
         WaitReason::EvaluationOfInvited => {
             format!("{model}: it is being evaluated, which invited nodes alone do; this one has no invitation")

@@ -45,6 +45,8 @@ pub(super) struct JobClaim {
     pub(super) partners: Vec<ModelName>,
     /// Its teacher, its judges and its frozen roles.
     pub(super) helpers: Vec<ModelName>,
+    /// The model whose rated calls the job trains on. Its users come first where the device cannot hold both.
+    pub(super) served: Option<ModelName>,
     /// `None` if this server could not even train it alone.
     pub(super) trainer: Option<TrainerSpec>,
     pub(super) training: Training,
@@ -71,7 +73,9 @@ pub(super) struct Admitted {
 /// The models of all running jobs, with their partners and helpers.
 pub(super) fn needed_by_jobs(claims: &[Claim]) -> BTreeSet<ModelName> {
     let jobs = claims.iter().filter_map(|claim| Some((&claim.model, claim.job.as_ref()?)));
-    jobs.flat_map(|(own, job)| job.helpers.iter().chain(&job.partners).chain([own])).cloned().collect()
+    jobs.flat_map(|(own, job)| job.helpers.iter().chain(&job.partners).chain(&job.served).chain([own]))
+        .cloned()
+        .collect()
 }
 
 /// Jobs that can only make progress together, and their models on this server.
@@ -95,7 +99,8 @@ impl<'a> Team<'a> {
             Some(ModelNeed { trainer: here.and_then(|job| job.trainer.clone()), ..learner.need.clone()? })
         };
         let helpers = jobs.iter().flat_map(|job| &job.helpers).filter_map(|helper| find(helper)?.need.clone());
-        let needs: Vec<_> = learners.iter().filter_map(with_trainer).chain(helpers).collect();
+        let served = job.served.iter().filter_map(|served| find(served)?.need.clone());
+        let needs: Vec<_> = served.chain(learners.iter().filter_map(with_trainer)).chain(helpers).collect();
         (!needs.is_empty()).then(|| Self { jobs, needs: joined(&[], &needs) })
     }
 
@@ -244,6 +249,7 @@ mod tests {
             submitted: Timestamp(submitted),
             partners: Vec::new(),
             helpers: Vec::new(),
+            served: None,
             trainer: Some(TrainerSpec::default()),
             training,
         };
@@ -286,6 +292,14 @@ mod tests {
         let (models, waits) = decide(&claims, 4);
         assert_eq!(models, "sr");
         assert_eq!(waits, ["t: waiting for another server: this one cannot hold all the models of job s"]);
+    }
+
+    #[test]
+    fn a_job_never_displaces_the_model_that_it_serves() {
+        let mut learner = job("t", 1, 1, Training::Due);
+        learner.job.as_mut().unwrap().served = Some(name("s"));
+        let claims = [learner, claim("s", 1, Demand::None)];
+        assert_eq!((decide(&claims, 3).0, decide(&claims, 1).0), ("st".into(), "s".into()));
     }
 
     #[test]

@@ -204,6 +204,7 @@ impl Candidate {
                 submitted: Timestamp(u64::MAX - u64::from(phase.is_admitted())),
                 partners: Vec::new(),
                 helpers: Vec::new(),
+                served: None,
                 trainer: None,
                 training: Training::Elsewhere,
             });
@@ -263,6 +264,7 @@ fn claim_of(job: &JobState, need: &ModelNeed, compute: &dyn Compute) -> JobClaim
         submitted: job.at,
         partners,
         helpers,
+        served: job.spec.feedback.as_ref().map(|feedback| feedback.served.clone()),
         trainer: fits_alone.then_some(trainer),
         training: Training::Elsewhere,
     }

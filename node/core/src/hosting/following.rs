@@ -25,6 +25,8 @@ use tokio::time::sleep;
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// Pause between two questions to a group that does not know [`Ask::NextVersion`], or did not reply.
 const ASK_AGAIN: Duration = Duration::from_secs(1);
+/// The pause after a file could not be fetched, which is logged each time.
+const HOLD_AGAIN: Duration = Duration::from_secs(30);
 
 /// What a server does for a model.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -163,18 +165,22 @@ impl Hosting {
         let mut held = BTreeSet::new();
         loop {
             let now = state.borrow_and_update().clone();
-            let mut missing = files(&now);
+            let (mut missing, mut has_failed) = (files(&now), false);
             missing.retain(|file| !held.contains(&file.hash));
             for file in missing {
                 match self.services.blobs.hold(&file, &self.services.models.sources_of(model)).await {
                     Ok(()) => drop(held.insert(file.hash)),
                     Err(error) => {
-                        tracing::warn!(%model, %error, "this node does not hold a model's or a job's file yet")
+                        tracing::warn!(%model, %error, "this node does not hold a model's or a job's file yet");
+                        has_failed = true;
                     }
                 }
             }
-            if state.changed().await.is_err() {
-                return;
+            // Without a job the state may never change again.
+            tokio::select! {
+                biased;
+                changed = state.changed() => if changed.is_err() { return },
+                () = sleep(HOLD_AGAIN), if has_failed => {}
             }
         }
     }

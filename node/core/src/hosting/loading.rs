@@ -5,7 +5,6 @@ use crate::blobs::{BlobError, is_traded_apart};
 use crate::constraints::Constraints;
 use starling_compute::{Compute, ComputeError, Engine, ModelNeed, ModelSize, ModelWeights, SmallFiles, WeightFiles};
 use starling_protocol::control::ModelState;
-use starling_protocol::job::WeightDtype;
 use starling_protocol::manifest::Manifest;
 use starling_protocol::record::Fitness;
 use starling_protocol::{ModelName, NodeId, PolicyVersion};
@@ -79,13 +78,6 @@ impl Fetched {
     }
 }
 
-/// The `dtype` of the running job, or else of the last one that trained the model or its source.
-pub(super) fn dtype_of(state: &ModelState) -> WeightDtype {
-    let job = state.running_job().or_else(|| state.jobs.iter().rfind(|job| job.steps > 0));
-    let of_source = || state.fork.as_ref().map(|fork| fork.source.spec.trainer.dtype);
-    job.map(|job| job.spec.trainer.dtype).or_else(of_source).unwrap_or(WeightDtype::F32)
-}
-
 impl Hosting {
     /// Fetches `weights`, which are those of `state`.
     pub(super) async fn fetch_weights(
@@ -106,7 +98,7 @@ impl Hosting {
         let opened = blobs.among(swarm).open_version(&weights, delta, &peers).await?;
         // Slower servers fetch them from here.
         blobs.prefer([&weights].into_iter().chain(delta.map(|delta| &delta.patch)));
-        Ok(Fetched { weights: ModelWeights { dtype: dtype_of(&state), ..opened }, state, files: None })
+        Ok(Fetched { weights: ModelWeights { dtype: state.dtype(), ..opened }, state, files: None })
     }
 
     /// Adds the small files. Those that the engine does not read are fetched too: a server must be able to give them to

@@ -6,7 +6,7 @@ use super::candidate::Candidate;
 use super::failures::Failures;
 use super::fitness::trainer_of;
 use super::following::Duty;
-use super::loading::{FETCH_AGAIN, Fetched, Hosted, dtype_of};
+use super::loading::{FETCH_AGAIN, Fetched, Hosted};
 use crate::blobs::BlobError;
 use crate::runtime::{Stopped, blocking, spawn};
 use crate::task::Task;
@@ -189,7 +189,7 @@ impl Model {
 
     /// What an admitted model still lacks for `state`.
     fn next_work(&mut self, hosting: &Arc<Hosting>, state: Arc<ModelState>) -> Option<Work> {
-        if self.phase.hosted().is_some_and(|hosted| !hosted.engine.suits(dtype_of(&state))) {
+        if self.phase.hosted().is_some_and(|hosted| !hosted.engine.suits(state.dtype())) {
             tracing::info!(model = %self.name, "the job computes in another precision, so the engine starts again");
             self.phase = Phase::Loading(None);
         }

@@ -89,7 +89,9 @@ pub(super) fn samples_of_rollout(
         let Some(last) = may_train.iter().rposition(|trains| *trains) else { continue };
         let len = last + 1;
         loss_mask.truncate(len);
-        let behind = |v: &PolicyVersion| u32::try_from(version.saturating_sub(v.steps())).unwrap_or(u32::MAX);
+        let behind = |v: &PolicyVersion| {
+            u32::try_from(version.saturating_sub(rollout.sampled_by(*v).steps())).unwrap_or(u32::MAX)
+        };
         let staleness = t.policy_versions.iter().zip(&may_train[..len]).map(|(v, m)| if *m { behind(v) } else { 0 });
         let (mut behaviour_logprobs, mut temperatures) = behaviour(rollout, i, t.behaviour_logprobs.clone());
         let mut checked = Vec::new();
@@ -209,13 +211,13 @@ pub(crate) fn metrics_of(batch: &TrainingBatch, r: &StepReport, context_len: usi
             of_agent.episodes += 1;
             of_agent.reward_sum += f64::from(r.rollout.reward.value());
         }
-        staleness_max = staleness_max.max(steps_since(r.oldest_version));
+        staleness_max = staleness_max.max(steps_since(r.rollout.sampled_by(r.oldest_version)));
         timelines += r.rollout.timelines.len() as u64;
         for (cause, n) in fork_causes(&r.rollout) {
             *forks.entry(cause).or_default() += n;
         }
         for version in r.rollout.timelines.trained_versions() {
-            staleness_sum += steps_since(version);
+            staleness_sum += steps_since(r.rollout.sampled_by(version));
             sampled += 1;
         }
     }

@@ -53,6 +53,7 @@ fn signed(turn: Turn, seed: u64, tempered: Option<Vec<f32>>) -> Turn {
 
 fn rollout(n: u8, reward: f32, timelines: Vec<Timeline>, turns: Vec<Turn>) -> AcceptedRollout {
     let rollout = Rollout {
+        recorded: None,
         job: JobId([1; 16]),
         model: ModelName::new("m").unwrap(),
         episode: EpisodeId([n; 16]),

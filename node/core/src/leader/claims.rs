@@ -32,7 +32,7 @@ impl Leader {
         let why = if denied.why.level == Level::ShutOut { WaitReason::ShutOut } else { WaitReason::NoStrangers };
         let running = match ask {
             JobAsk::Claim { running, block, .. } => [running, block].concat(),
-            JobAsk::ClaimForTask | JobAsk::ClaimGroup(_) => Vec::new(),
+            JobAsk::ClaimForTask | JobAsk::ClaimGroup(_) | JobAsk::ClaimForRatings { .. } => Vec::new(),
             JobAsk::Collection { .. } => return LeaderReply::Collection(Err(why)),
             JobAsk::Announce { .. }
             | JobAsk::Abort { .. }

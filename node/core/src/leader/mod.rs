@@ -260,11 +260,13 @@ impl Leader {
     /// What the running job lacks so that its next step comes, if this node leads it.
     #[must_use]
     pub fn blocker(&self) -> Option<Blocker> {
-        let ledger = self.with_ledger(|l| (l.failures().is_some(), l.running() == 0 && !l.job().spec.supervised));
+        let needs_clients = |l: &Ledger| l.running() == 0 && !l.job().spec.supervised && !l.takes_only_ratings();
+        let ledger = self.with_ledger(|l| (l.failures().is_some(), needs_clients(l)));
         match ledger {
             None => Some(Blocker::Trainer),
             Some((true, _)) => Some(Blocker::SoundAgents),
             Some(_) if self.awaits_judge.load(Ordering::Relaxed) => Some(Blocker::Judges),
+            Some(_) if self.with_ledger(|l| l.awaits_ratings()) == Some(true) => Some(Blocker::Ratings),
             Some((false, true)) if self.is_unclaimed() => Some(Blocker::Clients),
             Some(_) => None,
         }
@@ -281,6 +283,8 @@ impl Leader {
         open.as_ref().map(|open| LedgerStatus {
             last_step: open.last_step.clone(),
             single_replica: open.single_replica,
+            // Steps wait for the users' ratings, which no further machine makes come sooner.
+            bottleneck: open.ledger.bottleneck().filter(|_| open.ledger.job().spec.feedback.is_none()),
             ..LedgerStatus::from(&open.ledger)
         })
     }
@@ -298,7 +302,7 @@ impl Leader {
 
     /// The nodes that are to begin the job's episodes, in words, for the status.
     fn who_begins(&self, job: &JobSpec) -> String {
-        if job.supervised {
+        if job.supervised || self.with_ledger(|l| l.takes_only_ratings()) == Some(true) {
             return String::new();
         }
         let is_quiet = self.is_unclaimed();
@@ -354,6 +358,13 @@ impl Leader {
             JobAsk::ClaimGroup(job) => self.on_claim_group((now, from), &state, open, job),
             JobAsk::ClaimForTask => {
                 let (assignments, wait) = self.on_claim_for_task((now, from), &state, open);
+                LeaderReply::Assigned { assignments, revoked: Vec::new(), wait, retry_ms: 0, agents: None }
+            }
+            JobAsk::ClaimForRatings { job, application, want } => {
+                let open = open.filter(|o| o.ledger.job().job == job && o.ledger.job().spec.feedback.is_some());
+                let reply = open.map(|o| o.ledger.handle_ratings_claim(now, from, &application, want as usize));
+                let (assignments, wait) =
+                    reply.map_or((Vec::new(), Some(self.why_closed())), |it| (it.assignments, it.wait));
                 LeaderReply::Assigned { assignments, revoked: Vec::new(), wait, retry_ms: 0, agents: None }
             }
             JobAsk::Collection { version, mut agreeing } => LeaderReply::Collection(match open {

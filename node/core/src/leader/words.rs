@@ -26,6 +26,12 @@ pub(super) fn progress(ledger: &Ledger, trains: Option<PolicyVersion>, quotes: Q
                 running(ledger)
             )
         }
+        (None, None) if ledger.job().spec.feedback.is_some() => format!(
+            "collecting for version {}: {} of {}",
+            ledger.next_version(),
+            ledger.accepted(),
+            count(ledger.job().spec.episodes_per_step(), "rated call")
+        ),
         (None, None) => format!(
             "collecting for version {}: {} of {} complete, {} finished, {}",
             ledger.next_version(),

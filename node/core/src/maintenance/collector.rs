@@ -31,6 +31,9 @@ const RECLAIM_BYTES: u64 = 256 << 20;
 /// A reclaim gives back at least one part in so many of the store: it copies three times that at most.
 const RECLAIM_SHARE: u64 = 4;
 
+/// Users' calls must not stay in the store's files for as long as it takes until a reclaim is worth its cost.
+const EXPIRED_CALLS_RECLAIMED_WITHIN: Duration = Duration::from_secs(86_400);
+
 /// After a user's deletion, a reclaim is worth one part in so many.
 const ORDERED_RECLAIM_SHARE: u64 = 100;
 /// Beats beside [`SUPERSEDED_KEPT`] until all chunks of a user's deletion have been seen without a use, and deleted.
@@ -191,6 +194,7 @@ impl Collector {
         // Some of these also write, which a full disk refuses. The others must still make room then.
         let parts = [
             self.episodes.clear(store, &self.seen.jobs, &mut done),
+            self.episodes.expire(store, known.now, &mut done),
             self.episodes.age(store, known, config, expired, &mut done),
             self.keep_history(store, &mut named, earlier, config, expired, &mut done)
                 .and_then(|()| self.collect_values(store, &named, known, config, &mut done)),
@@ -256,8 +260,10 @@ impl Collector {
         let is_short = || Ok::<_, StoreError>(store.headroom_bytes()?.is_some_and(|left| left < bytes));
         done.wants_reclaim = bytes > 0
             && (full
+                || self.episodes.calls_expired_at.is_some_and(|at| at + EXPIRED_CALLS_RECLAIMED_WITHIN <= now)
                 || is_ordered && bytes >= database_bytes()? / ORDERED_RECLAIM_SHARE
                 || bytes >= RECLAIM_BYTES && (is_short()? || bytes >= database_bytes()? / RECLAIM_SHARE));
+        self.episodes.calls_expired_at.take_if(|_| done.wants_reclaim);
         let left = if done.wants_reclaim { 0 } else { bytes };
         self.unreclaimed_bytes = Some(left);
         if left == before { Ok(()) } else { unreclaimed::set(store, left) }

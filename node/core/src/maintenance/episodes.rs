@@ -11,7 +11,7 @@ use starling_protocol::rollout::{SealedRollout, read_rollout};
 use starling_protocol::{JobId, ModelName, PolicyVersion, RolloutId, Timestamp};
 use starling_storage::by_use::{self, RolloutUse};
 use starling_storage::history::{self, Entry};
-use starling_storage::{Store, StoreError, consumed, rollouts, steps};
+use starling_storage::{Store, StoreError, consumed, expiring, rollouts, steps};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -44,6 +44,8 @@ pub(super) struct Episodes {
     history_from: Timestamp,
     /// Whether the history has more to delete than the last step could.
     has_excess: bool,
+    /// The time since which deleted calls of users may be left in the store's files.
+    pub(super) calls_expired_at: Option<Timestamp>,
 }
 
 impl Episodes {
@@ -84,6 +86,15 @@ impl Episodes {
                 }
             }
             self.cleared.insert(job);
+        }
+        Ok(())
+    }
+
+    /// Deletes the rollouts of users' calls that have expired, whether or not a step has used them.
+    pub(super) fn expire(&mut self, store: &dyn Store, now: Timestamp, done: &mut Collected) -> Result<(), StoreError> {
+        if expiring::take_expired(store, now, GONE_ROWS, |rows| delete(store, rows, done))? > 0 {
+            self.history_bytes = None;
+            self.calls_expired_at.get_or_insert(now);
         }
         Ok(())
     }

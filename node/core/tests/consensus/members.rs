@@ -227,6 +227,7 @@ async fn only_members_speak_and_only_they_invite() {
         log_len: 0,
         agents: Default::default(),
         fork_of: None,
+        feedback: None,
         blocker: None,
     };
     groups.on_announcement(&a);
@@ -382,6 +383,7 @@ async fn a_returning_member_catches_up_with_a_leader_that_its_log_does_not_name(
         log_len: 0,
         agents: Default::default(),
         fork_of: None,
+        feedback: None,
     });
     world.until("it has all steps", Duration::from_secs(8), |w| w.state(id(3)).version.steps() == 400).await;
 }

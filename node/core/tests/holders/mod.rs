@@ -93,6 +93,7 @@ pub(crate) fn seal_with(n: u32, key: TestKey, image: Option<ImageId>) -> SealedR
         agent: "main".into(),
     };
     let rollout = Rollout {
+        recorded: None,
         job: JOB,
         model: model.clone(),
         episode: EpisodeId(episode),

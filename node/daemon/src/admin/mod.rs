@@ -6,12 +6,14 @@ mod episode_export;
 pub(crate) mod episode_texts;
 mod export;
 mod export_gguf;
+mod feedback;
 pub(crate) mod job_progress;
 pub(crate) mod jobs;
 mod members;
 mod model_card;
 pub(crate) mod models;
 mod pause;
+pub(crate) mod promotion;
 pub(crate) mod rollouts;
 mod router;
 pub(crate) mod status;
@@ -22,6 +24,7 @@ pub(crate) mod trained;
 pub(crate) mod versions;
 
 pub(crate) use agents::list as list_agents;
+pub(crate) use feedback::has_served_models;
 pub(crate) use router::Routes;
 
 use crate::error::AdminError;
@@ -69,8 +72,11 @@ pub(crate) fn routes() -> Routes<Node> {
         .add(routes::MODEL, async |node, model, query| Ok(models::details(&node, model, &query).await))
         .add(routes::CHANGE_MODEL, |node, model, change| to_the_end(Box::pin(models::change(node, model, change))))
         .add(routes::EXPORT, |node, model, request| to_the_end(models::export(node, model, request)))
-        .add(routes::CHECKPOINT, async |node, model, query| export::files(&node.core, &model, query).await)
+        .add(routes::CHECKPOINT, async |node, model, query| Box::pin(export::files(&node.core, &model, query)).await)
         .add(routes::REOPEN, |node, model, ()| models::reopen(node, model))
+        .add(routes::FEEDBACK, async |node, (), ()| Ok(feedback::report(&node).await))
+        .add(routes::RATE, |node, (), request| feedback::rate(node, request))
+        .add(routes::FORGET, |node, (), request| to_the_end(feedback::forget(node, request)))
         .add(routes::AGENTS, |node, (), query| agents::list(node, query))
         .add(routes::CHANGE_AGENTS, |node, (), request| agents::change(node, request))
         .add(routes::STORE_BUNDLE, |node, (), archive| agents::store(node, archive))

@@ -1,7 +1,7 @@
 //! The control routes about models.
 
-use super::export;
 use super::versions::Version;
+use super::{export, promotion};
 use crate::error::AdminError;
 use crate::node::Node;
 use crate::proposal;
@@ -13,6 +13,7 @@ use starling_api::types::models::{
     ExportRequest, Exported, LeaderReport, ModelChange, ModelChanged, ModelDetails, ModelEntry, ModelList, ModelQuery,
     ModelView, Reopened, SetAsideVersion,
 };
+use starling_core::NodeCore;
 use starling_core::consensus::ReopenError;
 use starling_core::maintenance::SPACE_FREED_WITHIN;
 use starling_core::models::LeaderError;
@@ -89,6 +90,10 @@ pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) ->
             crate::submission::serve(&version.model, &version).await?;
             return Ok(changed(&version));
         }
+        ModelChange::Promote { version, to } => {
+            return promotion::promote(&Version::named(core, &model, version.as_deref(), false).await?, to).await;
+        }
+        ModelChange::Rollback => return promotion::roll_back(core, &model).await,
         ModelChange::Pin { version, name } => {
             let pinned = Version::named(core, &model, version.as_deref(), false).await?;
             reply = changed(&pinned);
@@ -107,11 +112,7 @@ pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) ->
         }
     };
     let is_dropped = entry == ControlEntry::ModelDropped;
-    proposal::commit(core, &reply.model, entry).await.map_err(|e| match e {
-        LeaderError::UnknownModel(_) => AdminError::missing(e),
-        LeaderError::Refused(_) => AdminError::conflict(e),
-        LeaderError::NoLeader { .. } => AdminError::failed(e),
-    })?;
+    commit(core, &reply.model, entry).await?;
     // Its evaluations keep nothing that is of use without the model.
     let is_its_copy = |other: &ModelName| is_dropped && other.is_evaluation_copy() && other.original() == model;
     for copy in super::jobs::family(core, &model).into_iter().filter(is_its_copy) {
@@ -120,6 +121,14 @@ pub(super) async fn change(node: Node, model: ModelName, change: ModelChange) ->
         }
     }
     Ok(reply)
+}
+
+pub(super) async fn commit(core: &NodeCore, model: &ModelName, entry: ControlEntry) -> Result<(), AdminError> {
+    proposal::commit(core, model, entry).await.map_err(|e| match e {
+        LeaderError::UnknownModel(_) => AdminError::missing(e),
+        LeaderError::Refused(_) => AdminError::conflict(e),
+        LeaderError::NoLeader { .. } => AdminError::failed(e),
+    })
 }
 
 /// The server whose id begins with `id`.

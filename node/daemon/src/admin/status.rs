@@ -40,6 +40,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
     doing.extend((!quiet.is_empty()).then(|| format!("keeping {} without a job", count(quiet.len(), "model"))));
     doing.extend(node.pauses.ending(node.runner.as_ref()));
     doing.extend(waits.iter().filter(|wait| wait.is_in_doing).map(|wait| wait.text(quotes).to_owned()));
+    doing.extend(node.feedback.pauses());
     doing.extend(waits::invitation::standing(node).1);
     doing.extend(node.mesh.external_fault().map(|fault| fault.to_string()));
     let is_only = core.membership().live_count() <= 1 && core.missed().is_empty();
@@ -97,6 +98,7 @@ pub(crate) fn status(node: &Node, quotes: Quotes) -> Status {
         loading,
         progress: node.progress.lock().clone(),
         notification_failures: node.notifier.failures(),
+        feedback: node.feedback.counts(),
         advice: waits::witness_advice(core).into_iter().collect(),
         slow_peers: [node.backend.client().slow_servers(), core.blobs().slow_peers()].concat(),
         dropped: core

@@ -53,7 +53,7 @@ pub(super) async fn use_of(
     });
     // Groups of callers' tasks have any size, so only the whole batch shows them.
     let group = batch.consumed.chunks(spec.group_size.max(1) as usize).find(|group| group.contains(&id));
-    let group = group.filter(|_| !spec.has_callers_tasks()).unwrap_or_default();
+    let group = group.filter(|_| !spec.groups_by_task_id()).unwrap_or_default();
     let spans_batch = matches!(rule_of(&spec, rollout).1, AdvantageRule::Batch | AdvantageRule::GroupMeanBatchStd);
     let compared = if spans_batch || group.is_empty() { &batch.consumed[..] } else { group };
     let key = (batch.version, id);
@@ -127,7 +127,7 @@ fn advantages(
     own: &Rollout,
     rollouts: &[VerifiedRollout],
 ) -> Option<Advantages> {
-    let mut groups: Vec<&[VerifiedRollout]> = match spec.has_callers_tasks() {
+    let mut groups: Vec<&[VerifiedRollout]> = match spec.groups_by_task_id() {
         true => rollouts.chunk_by(|a, b| a.rollout.task.id == b.rollout.task.id).collect(),
         false => rollouts.chunks(spec.group_size.max(1) as usize).collect(),
     };

@@ -70,6 +70,10 @@ pub struct RunArgs {
     /// Default: the available disk space minus 128 MiB, or with a public ticket minus a tenth of the disk.
     #[arg(long, value_name = "SIZE")]
     pub store_quota: Option<String>,
+    /// Size limit of the calls that this node records under /learn/v1. Each key of --http-keys gets an equal share, and so
+    /// do all other callers together. It does not count towards --store-quota.
+    #[arg(long, default_value = "1GiB", value_name = "SIZE")]
+    pub feedback_quota: String,
     /// Memory limit of the store's write buffers and cache, e.g. 8MiB on a small machine. Use more on a node that lists
     /// many rollouts.
     #[arg(long, default_value = "40MiB", value_name = "SIZE")]

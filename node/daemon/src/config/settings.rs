@@ -114,6 +114,8 @@ pub struct RunSettings {
     pub stop_with_scripts: bool,
     /// Most bytes of the store.
     pub store_quota_bytes: Option<u64>,
+    /// Most bytes of recorded calls.
+    pub feedback_quota_bytes: u64,
     /// Memory of the store's write buffers and cache.
     pub store_memory_bytes: usize,
     pub retention: Retention,
@@ -231,6 +233,7 @@ impl RunSettings {
             stop_on_stdin_eof: args.stop_on_stdin_eof,
             stop_with_scripts: args.stop_with_scripts,
             store_quota_bytes,
+            feedback_quota_bytes: parse_bytes(&args.feedback_quota).context("--feedback-quota")?,
             store_memory_bytes: usize::try_from(store_memory_bytes).context("--store-memory")?,
             retention: Retention::choose(args.history_quota.as_deref(), args.rollouts_kept.as_deref(), data)?,
             heartbeat,

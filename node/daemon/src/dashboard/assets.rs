@@ -33,6 +33,7 @@ files! {
     "pages/episode_filters.js": SCRIPT,
     "pages/episode_search.js": SCRIPT,
     "pages/episodes.js": SCRIPT,
+    "pages/feedback.js": SCRIPT,
     "pages/group.js": SCRIPT,
     "pages/job.js": SCRIPT,
     "pages/jobs.js": SCRIPT,

@@ -15,6 +15,7 @@ use serde_json::Value;
 use starling_api::routes::PREFIX;
 use starling_api::types::ErrorResponse;
 use starling_api::types::agents::AgentsChange;
+use starling_api::types::feedback::FeedbackReport;
 use starling_api::types::members::{MemberChange, MembersRequest};
 use starling_api::units::shortened;
 use starling_core::Recency;
@@ -58,6 +59,9 @@ impl Page {
                 }
                 to_json(&self.episodes(query).await?)
             }
+            "feedback" if admin::has_served_models(&self.node) => self.ask(Method::GET, what, Body::empty()).await,
+            // Every page of a job or a model reads it, and the report asks all invited nodes.
+            "feedback" => to_json(&FeedbackReport::default()),
             "leader" => self.at_leader(rest, quotes).await,
             "now" => self.now(quotes).await,
             "own" => self.own_work().await,

@@ -21,8 +21,10 @@ pub(super) fn meant(path: &str) -> Option<String> {
         document["paths"].as_object().into_iter().flat_map(|paths| paths.keys().cloned()).collect()
     });
     let parts: Vec<_> = path.split('/').filter(|part| !part.is_empty()).collect();
-    let behind = parts.iter().rposition(|part| *part == "v1").map_or(0, |at| at + 1);
-    let meant = format!("/v1/{}", parts[behind..].join("/"));
+    // Without its prefix, the call would be answered and never recorded.
+    let prefix = if parts.first() == Some(&"learn") { "/learn" } else { "" };
+    let behind = parts.iter().rposition(|part| *part == "v1").map_or(usize::from(!prefix.is_empty()), |at| at + 1);
+    let meant = format!("{prefix}/v1/{}", parts[behind..].join("/"));
     (meant != path && PATHS.contains(&meant)).then_some(meant)
 }
 
@@ -99,6 +101,8 @@ mod tests {
             ("/v1/v1/messages", "/v1/messages"),
             ("/v1//responses", "/v1/responses"),
             ("/api/v1/models/", "/v1/models"),
+            ("/learn/chat/completions", "/learn/v1/chat/completions"),
+            ("/learn/v1/v1/messages", "/learn/v1/messages"),
         ] {
             assert_eq!(meant(path).as_deref(), Some(route), "{path}");
         }

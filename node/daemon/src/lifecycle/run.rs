@@ -23,6 +23,7 @@ use crate::serving::judge;
 use crate::serving::model_choice::ModelChoice;
 use crate::serving::model_import::{ImportError, NewModel};
 use crate::serving::model_loading::{Arrivals, Stage};
+use crate::serving::recorder::{self, NodeRecorder};
 use crate::serving::scripts;
 use crate::serving::source::StoredSource;
 use crate::{admin, dashboard, http, progress, reach, waits};
@@ -40,6 +41,7 @@ use starling_compute::Compute;
 use starling_core::access::authorization::Invitation;
 use starling_core::client::{Client, ClientConfig};
 use starling_core::consensus::{GroupConfig, UPGRADE_ROWS, upgrade};
+use starling_core::feedback::Feedback;
 use starling_core::membership::MembershipConfig;
 use starling_core::{CoreConfig, Dispatch, NodeCore, watch};
 use starling_gateway::{Gateway, GatewayConfig, agentjet};
@@ -193,6 +195,8 @@ async fn start(
     let core = NodeCore::start(config, transport, store, signer, verifier, shutdown.clone())
         .await
         .context("cannot start the node")?;
+    let feedback = Feedback::start(core.clone(), recorder::config(&settings, data), shutdown.clone()).await;
+    let feedback = feedback.context("cannot start the node")?;
     let pauses = Pauses::new(core.clone(), data.clone(), settings.hours.clone(), traffic)?;
     let watched = pauses.clone();
     let guest = settings.guest.clone();
@@ -234,6 +238,7 @@ async fn start(
     );
     let (invited, this_node) = (core.invited().clone(), core.node());
     gateway.set_level(move || invited.level(this_node));
+    gateway.recorded_by(Arc::new(NodeRecorder(feedback.clone())));
     let at = judge::Address { base_url: format!("http://{address}/v1"), api_key: judges_key.key };
     settings.judges.start(&gateway, &backend, &core, &at, &shutdown)?;
     let mut agent = settings.agent.clone();
@@ -253,6 +258,7 @@ async fn start(
     let bundles = bundles.context("cannot make the directory for deployed agents")?.map(Arc::new);
     let runner = agent.map(Runner::new).transpose()?;
     let node = Node {
+        feedback,
         data: data.clone(),
         secrets: Arc::new(settings.secrets.clone()),
         engine: Arc::new(summary),

@@ -1,6 +1,7 @@
 //! `GET /metrics`: figures for Prometheus and its like, read when they are asked for.
 
 mod episodes;
+mod feedback;
 mod models;
 mod network;
 mod nodes;
@@ -70,6 +71,7 @@ fn page_of(node: &Node) -> Page {
     let mut page = Page::default();
     nodes::show(&mut page, node);
     models::show(&mut page.ours(), node);
+    feedback::show(&mut page.ours(), node);
     process::show(&mut page.of_process());
     page
 }

@@ -35,6 +35,9 @@ pub(crate) enum EventKind {
     VoterMissing,
     NameConflict,
     JobEnded,
+    Promoted,
+    GateFailed,
+    RolledBack,
 }
 
 impl EventKind {
@@ -48,6 +51,9 @@ impl EventKind {
             Self::VoterMissing => "voter_missing",
             Self::NameConflict => "name_conflict",
             Self::JobEnded => "job_ended",
+            Self::Promoted => "promoted",
+            Self::GateFailed => "gate_failed",
+            Self::RolledBack => "rolled_back",
         }
     }
 }

@@ -7,6 +7,7 @@ use starling_api::types::status::JobProgress;
 use starling_api::units::show_length;
 use starling_core::NodeCore;
 use starling_protocol::roster::Level;
+use starling_protocol::status::Blocker;
 use starling_protocol::wire::ModelAnnouncement;
 use starling_protocol::{JobId, ModelName, PolicyVersion, Timestamp};
 use std::time::Duration;
@@ -40,6 +41,11 @@ impl JobWatch {
         let (was_stalled, silence) = (self.pace.is_stalled(), self.pace.silence(now));
         let alarms = self.read_steps(core, known, wants_alarms, now).await;
         let mut events: Vec<_> = alarms.into_iter().map(|text| (EventKind::Alarm, text)).collect();
+        // Users rate less at night, which is no stall.
+        if known.blocker == Some(Blocker::Ratings) && known.leader.is_some_and(|(it, _)| core.membership().is_live(it))
+        {
+            self.pace.wake(now);
+        }
         if self.has_steps && known.running_job == Some(self.id) {
             self.pace.judge(now);
         }

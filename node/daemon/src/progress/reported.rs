@@ -3,10 +3,13 @@
 
 use crate::notify::{Event, EventKind};
 use serde::{Deserialize, Serialize};
+use starling_api::types::feedback::describe_version;
 use starling_api::types::models::SetAsideVersion;
+use starling_protocol::gate::Verdict;
+use starling_protocol::promotion::{PromotionKind, ServedVersion};
 use starling_protocol::status::{JobStatus, ModelStatus};
 use starling_protocol::words::count;
-use starling_protocol::{JobId, ModelName, Timestamp};
+use starling_protocol::{JobId, ModelName, PolicyVersion, Timestamp};
 use std::collections::BTreeSet;
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -17,13 +20,16 @@ pub(super) struct Reported {
     ended: BTreeSet<JobId>,
     /// The names of versions that were set aside.
     set_aside: BTreeSet<String>,
+    /// The newest version of a served model, or the newest one on which the gate has decided.
+    gated: Option<PolicyVersion>,
 }
 
 impl Reported {
     /// The events that are new in `status`. A job that was over before the node's start at `started` is no news, unless
     /// the node had seen it running.
     pub(super) fn news(&mut self, model: &ModelName, status: &ModelStatus, started: Timestamp) -> Vec<Event> {
-        let mut events = Vec::new();
+        let mut events = self.promotions(model, status, started);
+        events.extend(self.gate_failures(model, status, started));
         for job in status.jobs.iter().filter(|job| job.end.is_some()) {
             if (self.running.remove(&job.current) || job.resumed_at >= started) && self.ended.insert(job.current) {
                 events.push(Event::new(EventKind::JobEnded, model, Some(&job.name), &describe_end(job)));
@@ -36,6 +42,37 @@ impl Reported {
             let others = (versions.len() > 1).then(|| format!("; `starling status` lists {} more", versions.len() - 1));
             let text = format!("set aside {}{}", longest.describe(model), others.unwrap_or_default());
             events.push(Event::new(EventKind::SetAside, model, None, &text));
+        }
+        events
+    }
+
+    fn promotions(&mut self, model: &ModelName, status: &ModelStatus, started: Timestamp) -> Vec<Event> {
+        let (versions, known) = (&status.promotions.versions, self.gated);
+        self.gated = known.max(versions.last().map(|it| it.version));
+        let new = versions.iter().filter(|it| known.map_or(it.at >= started, |known| it.version > known));
+        let event = |version: &ServedVersion| {
+            let kind = match version.kind {
+                PromotionKind::First => return None,
+                PromotionKind::Gate | PromotionKind::Owner => EventKind::Promoted,
+                PromotionKind::Rollback => EventKind::RolledBack,
+            };
+            Some(Event::new(kind, model, None, &format!("v{} serves {}", version.version, describe_version(version))))
+        };
+        new.filter_map(event).collect()
+    }
+
+    fn gate_failures(&mut self, model: &ModelName, status: &ModelStatus, started: Timestamp) -> Vec<Event> {
+        let (mut events, known) = (Vec::new(), self.gated);
+        for job in &status.jobs {
+            self.gated = self.gated.max(job.gate.decisions.last().map(|it| it.version));
+            let new = job
+                .gate
+                .decisions
+                .iter()
+                .filter(|it| known.map_or(job.resumed_at >= started, |known| it.version > known));
+            let held_back = new.filter(|it| matches!(it.verdict, Verdict::Failed | Verdict::Incomparable));
+            events
+                .extend(held_back.map(|it| Event::new(EventKind::GateFailed, model, Some(&job.name), &it.to_string())));
         }
         events
     }
@@ -52,7 +89,6 @@ fn describe_end(job: &JobStatus) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use starling_protocol::PolicyVersion;
     use starling_protocol::manifest::Manifest;
     use starling_protocol::set_aside::SetAside;
 

@@ -13,6 +13,7 @@ pub(crate) mod model_import;
 pub mod model_loading;
 pub(crate) mod origin;
 pub(crate) mod packages;
+pub(crate) mod recorder;
 pub(crate) mod scripts;
 pub mod services;
 pub(crate) mod source;

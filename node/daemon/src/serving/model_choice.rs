@@ -169,6 +169,7 @@ mod tests {
             log_len: 0,
             agents: JobAgents::Any,
             fork_of: fork_of.map(|name| name.parse().unwrap()),
+            feedback: None,
         }
     }
 

@@ -29,7 +29,7 @@ const HEARS_WITHIN: Duration = Duration::from_secs(4);
 const NAMED_MAX: usize = 8;
 
 /// Other weights can take the place of a model's own if these files are the same.
-const DEFINING_FILES: [&str; 2] = ["config.json", "tokenizer.json"];
+pub(crate) const DEFINING_FILES: [&str; 2] = ["config.json", "tokenizer.json"];
 
 pub(super) type SmallFiles = BTreeMap<String, Vec<u8>>;
 
@@ -340,7 +340,7 @@ pub(super) async fn check(node: &Node, s: &mut Submission) -> Result<Vec<String>
 
 /// Whether the node knows the model. Just after its start it may have models in its store that it has not announced
 /// yet.
-pub(super) fn is_known(core: &NodeCore, model: &ModelName) -> bool {
+pub(crate) fn is_known(core: &NodeCore, model: &ModelName) -> bool {
     // The announcement of a drop may arrive before this node's replica has applied it.
     let has_replica =
         core.groups().has_replica(model) && core.groups().state(model).is_some_and(|it| !it.get().dropped);

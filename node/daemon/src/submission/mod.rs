@@ -14,9 +14,11 @@ pub(crate) mod task_sets;
 mod teacher;
 mod tokenizer;
 
+pub(crate) use job_models::{DEFINING_FILES, is_known};
 pub(crate) use rows::preview;
-pub(crate) use start::serve;
+pub(crate) use start::{serve, weights_of};
 
+use crate::admin::promotion;
 use crate::error::AdminError;
 use crate::node::Node;
 use crate::proposal;
@@ -114,6 +116,7 @@ async fn refuse_early(node: &Node, s: &mut Submission) -> Result<Vec<String>, Ad
             "warm_start: expected a supervised job of the same model without strangers, got another",
         ));
     }
+    promotion::check_only_job(&node.core, &s.spec, &s.spec.model)?;
     int4::check_import(s).await?;
     requests::check(&s.spec)?;
     job_models::check(node, s).await
@@ -193,6 +196,7 @@ async fn submit(node: &Node, mut s: Submission, job: Option<JobId>) -> Result<Su
             start::stop_abandoned(core, &s, &mut remarks).await?;
         }
     }
+    remarks.notes.extend(Box::pin(promotion::prepare(core, &s.spec)).await?);
     let report = Box::pin(log_submission(core, s, remarks)).await?;
     Ok(SubmitReport { job: id.unwrap_or(report.job), created, ..report })
 }

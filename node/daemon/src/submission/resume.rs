@@ -75,6 +75,7 @@ impl Resume {
         s.spec = JobSpec { model: model.clone(), ..spec.map_err(|error| AdminError::bad(format!("{error:#}")))? };
         if let Some(fork) = &request.fork {
             check_fork(core, &version, fork).await?;
+            crate::admin::promotion::check_only_job(core, &s.spec, fork)?;
             if !request.set.contains_key("name") {
                 s.spec.name = fork.to_string();
             }

@@ -11,6 +11,7 @@ use starling_api::types::jobs::{ModelOrigin, ModelSource, Submission};
 use starling_core::NodeCore;
 use starling_protocol::ModelName;
 use starling_protocol::job::JobSpec;
+use starling_protocol::promotion::PromotionError;
 use starling_protocol::resume::ModelSeed;
 use starling_protocol::run::{Start, Weights};
 use starling_protocol::status::JobStatus;
@@ -178,7 +179,8 @@ pub(super) async fn choose_model(node: &Node, s: &mut Submission, remarks: &mut 
     };
     let served = Version::of(core, model.clone(), None, None, false).await?;
     let is_served = start.as_ref().is_none_or(|start| start.weights == served.weights);
-    let Some(why) = running.or(taught).or((evaluates && !is_served).then(String::new)) else {
+    let promoted = served.status.promotions.current().map(|_| format!("{model} is served to applications"));
+    let Some(why) = running.or(taught).or(promoted).or((evaluates && !is_served).then(String::new)) else {
         let former = served.found.ancestors.last().filter(|_| !is_served && !evaluates);
         remarks.notes.extend(former.map(|(job, _)| {
             let (name, id) = (&job.name, job.job.short());
@@ -212,7 +214,7 @@ pub(super) async fn check_not_teaching(core: &NodeCore, model: &ModelName) -> Re
     })
 }
 
-pub(super) fn weights_of(start: &Start) -> Option<Weights> {
+pub(crate) fn weights_of(start: &Start) -> Option<Weights> {
     match start {
         Start::Source(source) => Some(source.clone().into()),
         Start::Weights(weights) => Some(weights.clone()),
@@ -280,6 +282,9 @@ pub(crate) async fn serve(model: &ModelName, version: &Version) -> Result<(), Ad
     }
     check_not_teaching(core, model).await?;
     let served = Version::of(core, model.clone(), None, None, false).await?;
+    if served.status.promotions.current().is_some() {
+        return Err(AdminError::conflict(format!("{model}: {}", PromotionError::TakesNoJobs)));
+    }
     let Some(settings) = version.found.spec.clone().or(served.found.spec) else {
         let untrained = format!("expected a version that a job of {model} has trained, got {}", version.describe());
         return if version.weights == served.weights { Ok(()) } else { Err(AdminError::bad(untrained)) };

@@ -289,6 +289,7 @@ fn by_leader(why: &WaitReason) -> Reason {
         | WaitReason::OfScript
         | WaitReason::Supervised
         | WaitReason::TasksOfCallers
+        | WaitReason::TasksOfFeedback
         | WaitReason::TasksOfJob { .. } => Reason::NoJob,
         WaitReason::QuotaFull { .. } | WaitReason::EvaluationFull | WaitReason::StrangerFull { .. } => {
             Reason::QuotaFull
@@ -335,9 +336,9 @@ fn models(node: &Node) -> Vec<DetectedWait> {
         }
         let Some(leader) = core.leader(model).filter(|_| view.is_self && core.paused().is_none()) else { continue };
         let lack = if state.borrow().running_job().is_none() {
-            Some(Reason::NoJob)
+            state.borrow().promotions.current().is_none().then_some(Reason::NoJob)
         } else {
-            leader.blocker().map(|lack| reason_for(lack, announced))
+            leader.blocker().filter(|lack| *lack != Blocker::Ratings).map(|lack| reason_for(lack, announced))
         };
         let activity = leader.activity();
         let sentence = |quotes| message(if quotes == Quotes::Shown { &activity.doing } else { &activity.redacted });
@@ -360,6 +361,7 @@ fn lack_elsewhere(core: &NodeCore, announced: &ModelAnnouncement) -> Option<Dete
         }
         Blocker::Clients => "no client asks for the job's episodes",
         Blocker::Judges => "a judge of the job gives no scores",
+        Blocker::Ratings => return None,
     };
     let message = format!("{message}, reports {}, which leads {}", leader.short(), announced.model);
     Some(DetectedWait { is_heard: true, ..DetectedWait::new(reason_for(lack, announced), &announced.model, message) })

@@ -2,6 +2,7 @@
 
 mod arrive;
 mod episodes;
+mod feedback;
 mod limits;
 mod models;
 pub mod permissions;
@@ -36,8 +37,11 @@ use std::sync::Arc;
 pub(crate) fn router(gateway: Gateway) -> Router {
     let calls = calls(&gateway);
     let many = one_to_many::router(gateway.clone(), calls.clone().with_state(gateway.clone()));
+    let recorded = calls.clone().route_layer(axum::middleware::from_fn_with_state(gateway.clone(), feedback::mark));
     let more = Router::new()
         .merge(many)
+        .merge(feedback::routes())
+        .nest("/learn", recorded.merge(about_models()).merge(feedback::routes()))
         .route("/v1/episodes", post(episodes::begin).get(episodes::list))
         .route("/v1/episodes/abort", post(episodes::abort_of_worker))
         .route("/v1/episodes/{id}/end", post(episodes::end))
@@ -50,16 +54,22 @@ pub(crate) fn model_router(gateway: Gateway) -> Router {
     finished(calls(&gateway), gateway)
 }
 
+/// The routes that the providers' SDKs call besides those for completions.
+fn about_models() -> Router<Gateway> {
+    Router::new()
+        .route("/v1/messages/count_tokens", post(anthropic::count_tokens))
+        .route("/v1/models", get(models::list))
+        // Names of models may contain slashes.
+        .route("/v1/models/{*id}", get(models::show))
+}
+
 fn finished(routes: Router<Gateway>, gateway: Gateway) -> Router {
     let routes = routes
-        .route("/v1/messages/count_tokens", post(anthropic::count_tokens))
+        .merge(about_models())
         .route("/v1/episode", get(episodes::show))
         .route("/tokenizer_info", get(tokenizer::info))
         .route("/tokenize", post(tokenizer::tokenize))
-        .route("/detokenize", post(tokenizer::detokenize))
-        .route("/v1/models", get(models::list))
-        // Names of models may contain slashes.
-        .route("/v1/models/{*id}", get(models::show));
+        .route("/detokenize", post(tokenizer::detokenize));
     // A known key's requests count against its limits even if they are denied.
     let routes = gateway.protect(routes, permissions::RULES, permissions::Denied::in_format_of);
     let routes = routes.layer(axum::middleware::from_fn_with_state(gateway.clone(), arrive));

@@ -58,7 +58,7 @@ pub const RULES: &[Rule] = &[
     Rule {
         credential: Credential::None,
         permission: Permission::Connect,
-        routes: &["GET /v1/models", "GET /v1/models/{*id}"],
+        routes: &["GET /v1/models", "GET /v1/models/{*id}", "GET /learn/v1/models", "GET /learn/v1/models/{*id}"],
     },
     Rule {
         credential: Credential::ApiKey,
@@ -83,6 +83,29 @@ pub const RULES: &[Rule] = &[
             "POST /one-to-many/v1/completions",
             "POST /one-to-many/v1/responses",
             "POST /one-to-many/v1/messages",
+        ],
+    },
+    Rule {
+        credential: Credential::ApiKey,
+        permission: Permission::Work,
+        routes: &[
+            "POST /learn/v1/chat/completions",
+            "POST /learn/v1/completions",
+            "POST /learn/v1/responses",
+            "POST /learn/v1/messages",
+            "POST /learn/v1/messages/count_tokens",
+        ],
+    },
+    Rule {
+        credential: Credential::ApiKey,
+        permission: Permission::Member,
+        routes: &[
+            "POST /v1/feedback",
+            "GET /v1/feedback/{id}",
+            "POST /v1/feedback/forget",
+            "POST /learn/v1/feedback",
+            "GET /learn/v1/feedback/{id}",
+            "POST /learn/v1/feedback/forget",
         ],
     },
     Rule { credential: Credential::HttpToken, permission: Permission::Work, routes: &["POST /v1/episodes"] },

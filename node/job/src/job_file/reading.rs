@@ -12,7 +12,10 @@ use crate::task_source::dataset::{HELDOUT, TRAIN};
 use anyhow::{Context, bail, ensure};
 use starling_api::types::jobs::{ResumeRequest, Submission, WarmStart};
 use starling_protocol::algorithm::AlgorithmSpec;
-use starling_protocol::job::{JobSpec, Sampling, Schedule, ScheduleShape, SetSettings, TaskSetSpec, TrainerSpec};
+use starling_protocol::feedback::HELDOUT_SET;
+use starling_protocol::job::{
+    CollectionRule, JobSpec, Sampling, Schedule, ScheduleShape, SetSettings, TaskSetSpec, TrainerSpec,
+};
 use starling_protocol::judge::Judging;
 use starling_protocol::roster::Strangers;
 use starling_protocol::teacher::TeacherSpec;
@@ -104,7 +107,7 @@ impl JobFile {
     /// # Errors
     /// As [`Self::read_tasks`].
     pub async fn into_submission(self, base: &Path) -> anyhow::Result<Submission> {
-        Ok(self.read_tasks(base, None).await?.submission)
+        Ok(Box::pin(self.read_tasks(base, None)).await?.submission)
     }
 
     /// Reads the task files, relative to `base`, checks everything and makes the submission. A set of more than one
@@ -135,10 +138,22 @@ impl JobFile {
             spec.tasks.push(TaskSetSpec { weight: t.weight.0, own, ..set });
             first_task.get_or_insert(first);
         }
+        if let Some(heldout) = &self.evaluate.heldout {
+            // The set is read as in a job without steps, which has no other use for its tasks either.
+            reader.has_steps = false;
+            let (set, first) = reader.read("evaluate", HELDOUT_SET, (heldout, None), task_id).await?;
+            spec.tasks.push(set);
+            first_task = Some(first);
+            reader.counts.iter_mut().for_each(|counts| counts.train = 0);
+        }
         let datasets: BTreeSet<_> = reader.counts.iter().flat_map(|set| set.datasets.clone()).collect();
         spec.datasets = datasets.into_iter().collect();
         let (mut warm_start, mut has_rate) = (None, self.trainer.learning_rate.is_some());
         if let Some(TranscriptsChoice(t)) = &self.transcripts {
+            ensure!(
+                !self.trains_on_feedback(),
+                "transcripts: expected none with `tasks = \"feedback\"`; train on them first"
+            );
             let batch_size = t.batch_size.unwrap_or(1);
             ensure!((1..=4096).contains(&batch_size), "transcripts.batch_size: expected 1 to 4096, got {batch_size}");
             let (set, _) = reader
@@ -211,6 +226,10 @@ impl JobFile {
             // Its gradient is right only for episodes of the policy that it trains.
             return 0;
         }
+        if self.trains_on_feedback() {
+            // It counts from the lease, so it only says how long a sealed call may take to reach the leader.
+            return 8;
+        }
         self.pool_staleness_max().filter(|_| matches!(self.strangers, StrangersChoice::Checked)).unwrap_or(1)
     }
 
@@ -220,8 +239,9 @@ impl JobFile {
     }
 
     pub(super) fn base_algorithm(&self) -> AlgorithmSpec {
-        let default =
-            if self.trains_adapters_by_rewards() { AlgorithmSpec::for_adapters() } else { Default::default() };
+        // Rated calls may be many steps old, which clipping would not train on.
+        let is_masked = self.trains_adapters_by_rewards() || self.trains_on_feedback();
+        let default = if is_masked { AlgorithmSpec::for_adapters() } else { Default::default() };
         self.algorithm.base(default, self.sampling.max_tokens)
     }
 
@@ -231,7 +251,8 @@ impl JobFile {
 
     fn schedule(&self) -> Schedule {
         let ScheduleTable { shape, warmup_steps, final_fraction } = self.trainer.schedule;
-        let default = if self.trains_adapters_by_rewards() { ScheduleShape::Linear } else { ScheduleShape::Constant };
+        let decays = self.trains_adapters_by_rewards() && !self.trains_on_feedback();
+        let default = if decays { ScheduleShape::Linear } else { ScheduleShape::Constant };
         Schedule { shape: shape.unwrap_or(default), warmup_steps, final_fraction }
     }
 
@@ -240,6 +261,8 @@ impl JobFile {
         let (own, t) = (self.model.name(), &self.trainer);
         let roles = self.roles.iter().map(|(name, role)| Ok((name.clone(), role.clone().spec(name, own)?)));
         let judges = self.judges.iter().enumerate().map(|(i, judge)| judge.clone().spec(i));
+        let collection =
+            if self.trains_on_feedback() { CollectionRule::Episodes } else { self.algorithm().preset.collection() };
         Ok(JobSpec {
             name: self.name.clone(),
             model: own.clone(),
@@ -247,7 +270,7 @@ impl JobFile {
             steps: self.steps,
             groups_per_step: self.groups_per_step,
             group_size: self.group_size,
-            collection: self.collection.unwrap_or(self.algorithm().preset.collection()),
+            collection: self.collection.unwrap_or(collection),
             staleness_max: self.staleness_max.unwrap_or_else(|| self.default_staleness()),
             straggler_timeout_s: self.straggler_timeout_s,
             draw_by_difficulty: self.draw_by_difficulty,
@@ -300,6 +323,7 @@ impl JobFile {
             start: None,
             origin: None,
             clients: Some(self.clients.unwrap_or_default()),
+            feedback: self.feedback_spec()?,
         })
     }
 }

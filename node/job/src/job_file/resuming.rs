@@ -3,7 +3,7 @@
 //! The stored settings are written out as a job file, so that changes are read and refused as in any other.
 
 use super::json::{self, merge};
-use super::{EVALUATED, SetSampling, from_toml};
+use super::{EVALUATED, SetSampling, feedback, from_toml};
 use anyhow::{Context, bail, ensure};
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
@@ -29,6 +29,9 @@ pub(super) fn named_in(mut file: Value) -> Keys {
         if let Some(rate) = transcripts.get("learning_rate") {
             file["trainer"]["learning_rate"] = rate.clone();
         }
+    }
+    if let Some(evaluate) = file.get_mut("evaluate").and_then(Value::as_object_mut) {
+        evaluate.shift_remove("heldout");
     }
     let mut named = file.as_object().cloned().unwrap_or_default();
     named.retain(|key, _| !["model", "resume", "share_gated_weights"].contains(&key.as_str()));
@@ -125,8 +128,12 @@ pub(super) fn evaluate_held_out(spec: &mut JobSpec, named: &Keys) {
     if has_held_out && !spec.evaluate.is_some() {
         let evaluate = &mut spec.evaluate;
         (evaluate.at_start, evaluate.at_end) = (is_unnamed("at_start"), is_unnamed("at_end"));
+        let has_gate = spec.feedback.is_some();
+        if has_gate && is_unnamed("every") {
+            evaluate.every = feedback::GATE_EVERY;
+        }
         if evaluate.is_some() && evaluate.samples == 0 && evaluate.greedy == 0 {
-            evaluate.samples = EVALUATED;
+            *if has_gate { &mut evaluate.greedy } else { &mut evaluate.samples } = EVALUATED;
         }
     }
 }
@@ -169,8 +176,12 @@ fn changed(stored: &JobSpec, changes: &Keys, file: Option<&JobSpec>) -> anyhow::
     let needs_file = |key: &&String| {
         ["model", "tasks", "transcripts", "resume"].contains(&key.as_str()) || *key == "teacher" && brings_teacher
     };
-    if let Some(key) = changes.keys().find(needs_file).filter(|_| file.is_none()) {
+    let heldout = changes.get("evaluate").and_then(|table| table.get("heldout")).map(|_| "evaluate.heldout");
+    if let Some(key) = changes.keys().find(needs_file).map(String::as_str).or(heldout).filter(|_| file.is_none()) {
         bail!("{key}: expected no change of this key, got one; to change it, submit a job file with `resume = true`");
+    }
+    if let Some(name) = changes.get_mut("serve").filter(|serve| serve.is_string()) {
+        *name = json!({ "as": name });
     }
     let [sets, transcripts, teacher, script] =
         ["tasks", "transcripts", "teacher", "script"].map(|key| changes.shift_remove(key));
@@ -274,6 +285,7 @@ pub(super) fn keys_of(spec: &JobSpec) -> Value {
         episode: EpisodeSpec { budget, limit_reward, mask },
         keep_every,
         clients,
+        feedback,
         // `changed` passes these on, as no job file could name them as they are stored.
         tasks: _,
         supervised: _,
@@ -297,7 +309,7 @@ pub(super) fn keys_of(spec: &JobSpec) -> Value {
         evaluation["samples"].take();
         evaluation["greedy"].take();
     }
-    json!({
+    let mut keys = json!({
         "name": name,
         "model": { "name": model, "from": "mesh" },
         "seed": seed,
@@ -323,7 +335,9 @@ pub(super) fn keys_of(spec: &JobSpec) -> Value {
         "reward_weight": reward_weight,
         // Release 0.1.0 had no such setting, and no new job trusts untrusted nodes unless its user says so.
         "strangers": (*strangers != Strangers::Unsaid).then_some(strangers),
-    })
+    });
+    feedback.iter().for_each(|feedback| merge(&mut keys, &feedback::keys_of(feedback)));
+    keys
 }
 
 #[cfg(test)]

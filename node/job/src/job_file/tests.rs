@@ -371,3 +371,31 @@ fn only_a_lora_job_with_volunteers_and_an_importance_ratio_allows_a_staleness_of
         assert_eq!(staleness(&[&algorithm, "staleness_max=2"]), 2);
     }
 }
+
+#[test]
+fn a_job_on_rated_calls_has_its_own_defaults_and_refuses_what_cannot_work() {
+    let dir = tempfile::tempdir().unwrap();
+    std::fs::write(dir.path().join("t.jsonl"), "{\"id\":\"a\"}\n").unwrap();
+    let read = |keys: &str| {
+        let file = JobFile::parse(&format!("model={{name='m'}}\ntasks='feedback'\n{keys}"))?;
+        anyhow::Ok(block_on(file.into_submission(dir.path()))?.spec)
+    };
+    let spec = read("serve='shop'\nevaluate={heldout='t.jsonl'}\ntrainer={lora={rank=4}}").unwrap();
+    assert_eq!((spec.steps, spec.staleness_max, spec.trainer.schedule), (5000, 8, Schedule::default()));
+    assert_eq!(
+        (spec.evaluate.at_start, spec.evaluate.every, spec.evaluate.greedy, spec.evaluate.samples),
+        (true, 5, 256, 0)
+    );
+    for (keys, field) in [
+        ("", "serve"),
+        ("serve='m'", "serve.as"),
+        ("serve={as='shop', margin=-1}", "serve.margin"),
+        ("serve='shop'\nfeedback={keep='soon'}", "feedback.keep"),
+        ("serve='shop'\nfeedback={keep='10s'}", "feedback.settle"),
+        ("serve='shop'\nstrangers='trusted'", "strangers"),
+        ("serve='shop'\nevaluate={every=5}", "evaluate"),
+    ] {
+        let refusal = format!("{:#}", read(keys).unwrap_err());
+        assert!(refusal.contains(field), "{keys}: {refusal}");
+    }
+}

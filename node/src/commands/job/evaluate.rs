@@ -81,7 +81,7 @@ pub async fn evaluate(client: &AdminClient, asked: Evaluation, json: bool) -> an
     let source = asked.tasks.map(|path| TaskSource::Path { path, subset: None, split: None });
     let file = JobFile::evaluation(keys, source).map_err(BadInput::wrap)?;
     let read = uploading(client, async |upload| file.read_tasks(Path::new("."), Some(upload)).await);
-    let evaluation = run(client, &read.await?.submission).await?;
+    let evaluation = run(client, &Box::pin(read).await?.submission).await?;
     print(json, &evaluation, || scores(&evaluation))
 }
 

@@ -38,6 +38,7 @@ impl Liar {
             log_len: 0,
             agents: Default::default(),
             fork_of: None,
+            feedback: None,
             blocker: None,
         };
         self.core.transport().publish(Topic::Models, encode(&Gossip::Model(announcement)));

@@ -9,6 +9,7 @@ use starling_protocol::codec::Verbatim;
 use starling_protocol::control::{Applied, ControlEntry, ModelState};
 use starling_protocol::pin;
 use starling_protocol::planted::{self, Bug};
+use starling_protocol::promotion::PromotionKind;
 use starling_protocol::roster::{RosterError, SignedDecision};
 use starling_protocol::run::Run;
 use starling_protocol::wire::LeaderReply;
@@ -102,6 +103,11 @@ impl Groups {
             // The rest cannot be undone.
             _ if state.roster.owners.contains(&from) || planted::has(Bug::TrustEverybody) => Ok(()),
             ControlEntry::ModelDropped => refuse(Action::DropModel, ProposalRefusal::OwnersOnly("drops it")),
+            ControlEntry::VersionPromoted(it)
+                if matches!(it.served.kind, PromotionKind::Owner | PromotionKind::Rollback) =>
+            {
+                refuse(Action::PromoteVersion, ProposalRefusal::OwnersOnly("promotes a version or rolls it back"))
+            }
             ControlEntry::SetAsideDeleted { .. } => {
                 refuse(Action::PinVersion, ProposalRefusal::OwnersOnly("deletes versions that were set aside"))
             }

@@ -227,7 +227,7 @@ impl Disk {
                     let entry_term = Term(entry.log_id.committed_leader_id().term);
                     let taken = payload.0.into_inner().taken_over(fork, &before.branch, &lineage.branch);
                     let answer = applied.state.apply(entry_term, &taken);
-                    taken_over.extend(taken.into_step().filter(|_| answer == Applied::Yes));
+                    taken_over.extend(taken.into_step(entry_term).filter(|_| answer == Applied::Yes));
                 }
             }
         }

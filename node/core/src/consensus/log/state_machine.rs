@@ -125,7 +125,7 @@ impl RaftStateMachine<TypeConfig> for StateMachine {
                         (_, ControlEntry::OptimizerStateKept { version, state, .. }) => {
                             self.disk.run(move |d| d.note_optimizer_state(version, &state)).await?;
                         }
-                        (Applied::Yes, entry) => steps.extend(entry.into_step().map(|step| (step, term))),
+                        (Applied::Yes, entry) => steps.extend(entry.into_step(term).map(|step| (step, term))),
                         _ => {}
                     }
                     answer

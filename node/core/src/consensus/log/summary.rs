@@ -29,8 +29,9 @@ impl Disk {
         let first_unapplied = applied.last_applied.map_or(0, |id| id.index + 1);
         for entry in self.entries(first_unapplied, u64::MAX, usize::MAX)? {
             let EntryPayload::Normal(payload) = entry.payload else { continue };
-            let outcome = state.apply(Term(entry.log_id.committed_leader_id().term), &payload.0);
-            unapplied_steps.extend(payload.0.into_inner().into_step().filter(|_| outcome == Applied::Yes));
+            let term = Term(entry.log_id.committed_leader_id().term);
+            let outcome = state.apply(term, &payload.0);
+            unapplied_steps.extend(payload.0.into_inner().into_step(term).filter(|_| outcome == Applied::Yes));
         }
         if state.model.is_none() {
             return Ok(None);

@@ -26,6 +26,8 @@ impl fmt::Display for LogPayload {
             }
             ControlEntry::EvaluationCompleted(e) => write!(f, "evaluation {:?} of version {}", e.phase, e.version),
             ControlEntry::ModelMoved { servers } => write!(f, "the model moves to {} servers", servers.len()),
+            ControlEntry::VersionPromoted(promotion) => write!(f, "version {} promoted", promotion.served.version),
+            ControlEntry::GateDecided { decision, .. } => write!(f, "{decision}"),
             ControlEntry::ModelDropped => f.write_str("the model is dropped"),
             ControlEntry::ModelUpgraded => f.write_str("the model is upgraded"),
             ControlEntry::VersionPinned { name, pin: Some(pin) } => {

@@ -160,6 +160,8 @@ impl JobRun<'_> {
             uninformative.map(|group| group.rollouts.iter().map(|accepted| &accepted.rollout).collect()).collect();
         metrics.equal_rewards_cause =
             EqualRewardsCause::with_policy(metrics.equal_rewards_cause, &uninformative, self.spec.evaluate.pass_reward);
+        // The causes are about repeated runs of one task, which rated calls are not.
+        metrics.equal_rewards_cause.take_if(|_| self.spec.feedback.is_some());
         if let Some(prepared) = &t.prepared {
             self.source.amend_metrics(prepared, &mut metrics);
         }
@@ -172,7 +174,7 @@ impl JobRun<'_> {
             return;
         }
         self.leader.with_ledger(|ledger| {
-            metrics.bottleneck = ledger.bottleneck();
+            metrics.bottleneck = ledger.bottleneck().filter(|_| self.spec.feedback.is_none());
             metrics.episode_stats = Some(ledger.take_episode_stats());
             metrics.lowest_rewards.clone_from(ledger.lowest_rewards_of_batch());
             metrics.limit_rewards = ledger.limit_rewards_of_batch();

@@ -57,7 +57,7 @@ impl JobRun<'_> {
         Box::pin(leader.copy_now((self.term, state), written, None, SAVE_LIMIT)).await;
     }
 
-    fn model_state(&self) -> Result<Arc<ModelState>, TermError> {
+    pub(super) fn model_state(&self) -> Result<Arc<ModelState>, TermError> {
         Ok(self.leader.context.services.groups.state(&self.leader.model).ok_or(TermError::GroupClosed)?.get())
     }
 }

@@ -2,6 +2,7 @@
 
 mod commit;
 mod failure;
+mod gate;
 mod keeping;
 mod learning_rate;
 mod progress;
@@ -211,6 +212,7 @@ async fn run_term(
                     "a job has failed".to_owned()
                 }
             },
+            None if state.promotions.current().is_some() => "serving applications".to_owned(),
             None => "no job: waiting for one".to_owned(),
         };
         leader.doing(wait);
@@ -599,6 +601,9 @@ impl<'a> JobRun<'a> {
             self.propose(ControlEntry::EvaluationCompleted(e.clone())).await?;
             self.leader.with_ledger(|l| l.handle_evaluated(e));
             self.collecting_since = Instant::now();
+        }
+        if !Box::pin(self.pass_gate()).await? {
+            return Ok(ControlFlow::Continue(()));
         }
         if std::mem::take(&mut self.may_lack_checkpoint) {
             Box::pin(self.keep_checkpoints()).await?;

@@ -265,6 +265,7 @@ pub(super) fn read(
         start: None,
         origin: None,
         clients: None,
+        feedback: None,
         supervised: false,
         teacher: None,
         datasets: Vec::new(),

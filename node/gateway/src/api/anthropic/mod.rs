@@ -11,12 +11,13 @@ mod tools;
 use super::{ApiError, IgnoredFields, admit, new_id, sse};
 use crate::call::Calls;
 use crate::gateway::Gateway;
+use crate::learning::Application;
 use crate::target::Target;
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use request::MessageRequest;
 use serde_json::json;
 use std::sync::Arc;
@@ -35,9 +36,14 @@ const UNHEEDED: [(&str, &str); 3] = [
 const KNOWN_VERSIONS: [&str; 2] = ["2023-06-01", "2026-10-21"];
 
 /// Answers with a whole message or with a stream.
-pub(crate) async fn create(State(gateway): State<Gateway>, headers: HeaderMap, body: Body) -> Response {
+pub(crate) async fn create(
+    State(gateway): State<Gateway>,
+    application: Option<Extension<Application>>,
+    headers: HeaderMap,
+    body: Body,
+) -> Response {
     let id = new_id("req_");
-    let result = answer(&gateway, &headers, body, &id).await;
+    let result = answer(&gateway, application, &headers, body, &id).await;
     finish(result, &headers, &id)
 }
 
@@ -53,13 +59,20 @@ pub(crate) async fn count_tokens(State(gateway): State<Gateway>, headers: Header
     finish(result, &headers, &id)
 }
 
-async fn answer(gateway: &Gateway, headers: &HeaderMap, body: Body, request_id: &str) -> Result<Response, ApiError> {
+async fn answer(
+    gateway: &Gateway,
+    application: Option<Extension<Application>>,
+    headers: &HeaderMap,
+    body: Body,
+    request_id: &str,
+) -> Result<Response, ApiError> {
     check_version(headers)?;
     let (caller, permit) = admit(gateway, headers)?;
     let body = gateway.body(body).await?;
     let request::Checked { request, stream, thoughts, mut ignored_fields } = MessageRequest::parse(&body)?.check()?;
-    let mut calls = Calls::one(Arc::clone(&gateway.0), caller, request, permit, &mut ignored_fields).await?;
-    let id = new_id("msg_");
+    let mut calls =
+        Calls::one(Arc::clone(&gateway.0), caller.of(application), request, permit, &mut ignored_fields).await?;
+    let id = calls.id("msg_", &mut ignored_fields);
     let mut response = if stream {
         let renderer = stream::MessageStream::new(id, request_id.to_owned(), thoughts);
         sse::stream(calls, renderer, gateway.0.config.heartbeat)

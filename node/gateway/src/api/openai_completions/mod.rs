@@ -7,16 +7,17 @@ mod response;
 mod stream;
 pub(crate) mod tokenizer;
 
-use super::{ApiError, admit, new_id, sse};
+use super::{ApiError, IgnoredFields, admit, sse};
 use crate::call::Calls;
 use crate::gateway::Gateway;
+use crate::learning::Application;
 use crate::request::Prompt;
 use crate::target::Target;
-use axum::Json;
 use axum::body::Body;
 use axum::extract::State;
 use axum::http::HeaderMap;
 use axum::response::{IntoResponse, Response};
+use axum::{Extension, Json};
 use echo::Prompts;
 use request::CompletionRequest;
 use std::sync::Arc;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 /// Answers with a whole completion or with a stream.
 pub(crate) async fn complete(
     State(gateway): State<Gateway>,
+    application: Option<Extension<Application>>,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, ApiError> {
@@ -39,13 +41,14 @@ pub(crate) async fn complete(
         return Ok(response);
     }
     let prompts = prompts.ids.into_iter().map(Prompt::Tokens).collect();
-    let calls = Calls::of_prompts(Arc::clone(&gateway.0), caller, &model, prompts, settings, permit);
+    let calls = Calls::of_prompts(Arc::clone(&gateway.0), caller.of(application), &model, prompts, settings, permit);
     let mut calls = calls.await.map_err(|e| e.about("prompt"))?;
-    let id = new_id("cmpl-");
+    let mut warnings = IgnoredFields::default();
+    let id = calls.id("cmpl-", &mut warnings);
     if options.stream {
         let heartbeat = gateway.0.config.heartbeat;
-        return Ok(sse::stream(calls, stream::CompletionStream::new(id, options), heartbeat));
+        return Ok(warnings.with(sse::stream(calls, stream::CompletionStream::new(id, options), heartbeat)));
     }
     calls.finish().await?;
-    Ok(Json(response::whole(&id, &calls, &options)).into_response())
+    Ok(warnings.with(Json(response::whole(&id, &calls, &options)).into_response()))
 }

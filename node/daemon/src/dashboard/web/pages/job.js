@@ -9,6 +9,7 @@ import { lacking } from "../history.js";
 import { bar, empty, facts, headline, section, sign } from "../parts.js";
 import { ALL_JOBS, isEvaluation, jobLink, jobWith, knownJobs, laterEvaluations, ownSteps, runSteps } from "../runs.js";
 import { compared, comparison } from "./comparison.js";
+import { feedback } from "./feedback.js";
 import { rewards, scores } from "./learning.js";
 import { servers } from "./servers.js";
 import { settings } from "./settings.js";
@@ -16,7 +17,7 @@ import { volunteers } from "./volunteers.js";
 
 export const job = {
   title: "Job",
-  paths: (/** @type {string[]} */ [model]) => [ALL_JOBS, `leader/${model}`, "now", "status"],
+  paths: (/** @type {string[]} */ [model]) => [ALL_JOBS, `leader/${model}`, "now", "status", "feedback"],
   view,
 };
 
@@ -43,7 +44,10 @@ function view(view) {
       ...(job.evaluations ?? []).flatMap((/** @type {any} */ e) => Object.keys(e.scores)),
     ]),
   ].sort();
-  const learned = isEvaluation(job) ? [] : sets.map((set) => learns(set, job, own));
+  // The gate's tasks never train, and have a table of their own.
+  const isOfRatings = own.some((step) => step.metrics?.reward?.feedback !== undefined) && job.group_size === null;
+  const judged = isEvaluation(job) ? [] : sets.filter((set) => !(isOfRatings && set === "heldout"));
+  const learned = judged.map((set) => learns(set, job, own));
   const fromTeacher = own.flatMap((step) => step.metrics?.teacher_kl ?? []);
   if (fromTeacher.length) learned.push(falls("teacher", "KL divergence in training", fromTeacher));
   const loud = alarms(own);
@@ -84,6 +88,7 @@ function view(view) {
   }
   return [
     opening,
+    feedback(view, (served) => served.job === job.job),
     section(
       "Does it learn?",
       learned.length > 0 &&
@@ -106,7 +111,7 @@ function view(view) {
     section(
       "What is the bottleneck?",
       own.length
-        ? times(own, (isCurrent && led?.ledger?.bottleneck) || own.at(-1).metrics.bottleneck)
+        ? times(own, (isCurrent && led?.ledger?.bottleneck) || own.at(-1).metrics.bottleneck, isOfRatings)
         : empty("Known after the first step."),
       isCurrent && led?.ledger ? ledger(led.ledger) : own.some((step) => step.metrics.unused) && unused(own),
     ),
@@ -187,8 +192,8 @@ function stop(job) {
   return h("p", { key: "stop" }, h("button", { type: "button", onclick: ask }, "Stop the job"));
 }
 
-/** @param {any[]} own @param {string} bottleneck as the leader has measured it */
-function times(own, bottleneck) {
+/** @param {any[]} own @param {string} bottleneck as the leader has measured it @param {boolean} isOfRatings */
+function times(own, bottleneck, isOfRatings) {
   const { times, whole, words } = phases(own);
   /** @type {[string, number, string][]} */
   const parts = [
@@ -210,7 +215,7 @@ function times(own, bottleneck) {
     });
   };
   return [
-    h("p", { key: "words" }, BOTTLENECKS.get(bottleneck) ?? words),
+    h("p", { key: "words" }, isOfRatings ? "Collecting is the wait for users' ratings." : (BOTTLENECKS.get(bottleneck) ?? words)),
     h(
       "svg",
       {

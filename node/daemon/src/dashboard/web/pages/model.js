@@ -7,10 +7,11 @@ import { lacking, steps } from "../history.js";
 import { empty, facts, headline, section } from "../parts.js";
 import { jobLink } from "../runs.js";
 import { table } from "../table.js";
+import { feedback } from "./feedback.js";
 
 export const model = {
   title: "Models",
-  paths: (/** @type {string[]} */ [name]) => (name ? ["status", `leader/${name}`, "models"] : ["status", "models"]),
+  paths: (/** @type {string[]} */ [name]) => (name ? ["status", `leader/${name}`, "models", "feedback"] : ["status", "models"]),
   view: (/** @type {import("../parts.js").View} */ view) => (view.args[0] ? one(view, view.args[0]) : all(view)),
 };
 
@@ -22,6 +23,7 @@ function stepOfJob(status, { model, job, step }) {
 
 /** The weights that a model serves, which only its servers know. @param {any} status */
 function served(status) {
+  if (status?.promoted) return status.promoted.source ? stepOfJob(status, status.promoted.source) : "its first weights";
   if (status?.served) return stepOfJob(status, status.served);
   return status?.version === 0 ? "its first weights" : "not known here";
 }
@@ -91,6 +93,7 @@ function one(view, name) {
   const text = led ? `Node ${short(leads)} leads ${name}${since}.` : `${name} has no leader that responds.`;
   return [
     headline({ tone: led ? "good" : "look", text, why: led ? undefined : view.error(`leader/${name}`) }),
+    feedback(view, (served) => served.model === name),
     section(
       "Leader and voters",
       facts([
