@@ -25,6 +25,7 @@ pub struct Job {
     pub sets: Vec<&'static str>,
     /// Whether it starts from what the mesh's model serves, instead of the embedded weights.
     pub from_mesh: bool,
+    pub lora_rank: Option<u32>,
 }
 
 impl Job {
@@ -41,6 +42,7 @@ impl Job {
             seed: 1,
             sets: vec!["sums"],
             from_mesh: false,
+            lora_rank: None,
         }
     }
 
@@ -57,6 +59,7 @@ impl Job {
             model = crate::MODEL,
             from = if self.from_mesh { "from = 'mesh'\n" } else { "" },
         );
+        text.extend(self.lora_rank.map(|rank| format!("lora = {{ rank = {rank} }}\n")));
         for set in sets {
             let train = repository().join("tasks").join(set).join("train.jsonl");
             // Writing to a text cannot fail.

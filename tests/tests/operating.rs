@@ -228,10 +228,19 @@ async fn a_voter_that_is_restored_from_a_backup_catches_up_and_makes_a_quorum() 
 
 #[tokio::test]
 async fn the_advice_after_the_loss_of_the_only_server_leads_to_its_witness() -> anyhow::Result<()> {
+    go_on_from_witness(None).await
+}
+
+#[tokio::test]
+async fn a_late_witness_has_the_base_of_a_job_with_adapters() -> anyhow::Result<()> {
+    go_on_from_witness(Some(2)).await
+}
+
+async fn go_on_from_witness(lora_rank: Option<u32>) -> anyhow::Result<()> {
     let mut mesh = TestMesh::new("only-witness")?;
     mesh.add("server", Role::home(2)?).await?;
     // The witness comes too late to be given the model's files and the tasks.
-    mesh.submit(0, &Job::tiny("witnessed", 100_000)).await?;
+    mesh.submit(0, &Job { lora_rank, ..Job::tiny("witnessed", 100_000) }).await?;
     let witness = mesh.add("witness", Role::Witness).await?;
     let ticket = mesh[witness].admin("/ticket").await?["ticket"].as_str().context("a ticket")?.to_owned();
     let consumed_over = async |least: u64| {

@@ -144,7 +144,10 @@ impl Hosting {
     pub(crate) async fn witness(self: Arc<Self>, model: ModelName) {
         let files = |state: &ModelState| -> Vec<Manifest> {
             let of_model = state.files.values().filter(|_| !state.dropped).cloned();
-            of_model.chain(jobs_files(state)).collect()
+            // A step places its base only if that is new.
+            let has_replica = state.weights_holders.contains(&self.services.node());
+            let base = state.reference.iter().filter(|_| has_replica).map(|base| base.weights.clone());
+            of_model.chain(jobs_files(state)).chain(base).collect()
         };
         loop {
             if let Some(state) = self.services.groups.state(&model) {
@@ -160,7 +163,7 @@ impl Hosting {
         &self,
         model: &ModelName,
         mut state: watch::Receiver<Arc<ModelState>>,
-        files: fn(&ModelState) -> Vec<Manifest>,
+        files: impl Fn(&ModelState) -> Vec<Manifest>,
     ) {
         let mut held = BTreeSet::new();
         loop {
