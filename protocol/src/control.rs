@@ -13,6 +13,7 @@ use crate::deployment::{Deployments, OrderError};
 use crate::ids::{JobId, ModelName, NodeId, PolicyVersion, RolloutId, Term};
 use crate::job::{TaskSetSpec, WeightDtype};
 pub use crate::job_state::{JobEnd, JobState};
+use crate::jobs::Jobs;
 use crate::lineage::Lineage;
 use crate::manifest::{Content, DeltaManifest, Layout, Manifest};
 use crate::mix::SetProgress;
@@ -26,6 +27,7 @@ use crate::set_aside::{SET_ASIDE_MAX, SetAside};
 pub use crate::step::{EvalScore, EvaluationCompleted, StepCommitted, StepMetrics};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 /// The files of a model beside its weights (`config.json`, `tokenizer.json`, …), by name.
 pub type ModelFiles = BTreeMap<String, Manifest>;
@@ -161,7 +163,7 @@ pub struct ModelState {
     /// longer the current ones; adapters keep theirs until another job takes a step.
     pub reference: Option<Reference>,
     /// Jobs in the order of submission.
-    pub jobs: Vec<JobState>,
+    pub jobs: Jobs,
     /// The consumed rollouts, each with the version that used it; with a `consumed_window`, only those within it.
     pub consumed: Consumed,
     /// Terms under which a step was committed.
@@ -191,7 +193,7 @@ pub struct ModelState {
     /// The weights from which the model was imported, once a job has started: see [`ModelState::source`].
     pub source: Option<Manifest>,
     /// What each run keeps, by its id.
-    pub results: BTreeMap<JobId, RunResults>,
+    pub results: Arc<BTreeMap<JobId, RunResults>>,
     /// The runs that had ended in branches that did not go on.
     pub carried: Vec<CarriedRun>,
     /// The versions of a model that a job has named in `serve`.
@@ -269,6 +271,27 @@ impl ModelState {
     /// reference, files, agents, kept versions, and the task sets of jobs that can go on. The difference to former
     /// weights can be lost, as the weights themselves remain.
     pub fn needed_manifests(&self) -> impl Iterator<Item = &Manifest> {
+        let of_results =
+            self.manifests_of_results().filter(|kept| self.served_manifests().all(|served| served != *kept));
+        self.needed_besides_results().chain(of_results)
+    }
+
+    /// The manifests that the `former` state needed, and this one does not.
+    #[must_use]
+    pub fn released_since(&self, former: &Self) -> Vec<Manifest> {
+        let shares_results = Arc::ptr_eq(&self.results, &former.results) && self.carried == former.carried;
+        let of_results = (!shares_results).then(|| former.manifests_of_results());
+        let needed = former.needed_besides_results().chain(of_results.into_iter().flatten());
+        let mut released: BTreeMap<_, _> = needed.map(|manifest| (manifest.hash, manifest)).collect();
+        for manifest in self.needed_besides_results().chain(self.manifests_of_results()) {
+            if released.remove(&manifest.hash).is_some() && released.is_empty() {
+                break;
+            }
+        }
+        released.into_values().cloned().collect()
+    }
+
+    fn needed_besides_results(&self) -> impl Iterator<Item = &Manifest> {
         let weights = self.served_manifests();
         // A run of release 0.6.0 has no results until the next job starts.
         let resumable = self.last_trained_job().filter(|job| job.spec.keeps_state() && self.results.is_empty());
@@ -318,11 +341,8 @@ impl ModelState {
             window.after = window.after.min(self.lineage.back(to.version, CONSUMED_STEPS_KEPT));
             window.total = window.total.saturating_sub(given_up.iter().map(|s| s.consumed.len() as u64).sum());
         }
-        for job in &mut self.jobs {
+        for job in self.jobs.matching_mut(|job| given_up.iter().any(|step| step.job == job.job)) {
             let steps = given_up.iter().filter(|s| s.job == job.job).count() as u64;
-            if steps == 0 {
-                continue;
-            }
             job.steps = job.steps.saturating_sub(steps);
             if job.job == to.job {
                 job.sets.clone_from(&to.sets);
@@ -340,7 +360,7 @@ impl ModelState {
     }
 
     fn job_mut(&mut self, job: JobId) -> Result<&mut JobState, Refusal> {
-        self.jobs.iter_mut().find(|j| j.job == job).ok_or(Refusal::NoSuchJob(job))
+        self.jobs.matching_mut(move |it| it.job == job).next().ok_or(Refusal::NoSuchJob(job))
     }
 
     /// Applies one entry that was logged in term `log_term`.
@@ -443,7 +463,7 @@ impl ModelState {
                 return Ok(done(before != *servers));
             }
             ControlEntry::ModelDropped => {
-                for job in self.jobs.iter_mut().filter(|job| job.end.is_none()) {
+                for job in self.jobs.matching_mut(|job| job.end.is_none()) {
                     job.end = Some(JobEnd::Stopped);
                 }
                 self.files.clear();
@@ -574,7 +594,7 @@ impl ModelState {
             job.note_reward(set, *reward);
         }
         if starts && !keeps_results {
-            self.jobs.iter_mut().filter(|job| job.end.is_some()).for_each(|job| job.difficulties.clear());
+            self.jobs.matching_mut(|job| job.end.is_some()).for_each(|job| job.difficulties.clear());
         }
         if starts && !(resumes && self.reference.is_some()) {
             let first = former.filter(|_| needs_first);

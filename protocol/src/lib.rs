@@ -40,6 +40,7 @@ pub mod ids;
 pub mod image;
 pub mod job;
 mod job_state;
+pub mod jobs;
 pub mod judge;
 pub mod ledger;
 pub mod lineage;

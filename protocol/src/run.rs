@@ -275,11 +275,11 @@ impl JobState {
     }
 }
 
-/// Groups the jobs of one chain into runs.
-fn placed(jobs: &[JobState]) -> Vec<Vec<PlacedJob<'_>>> {
-    let (mut runs, mut index_of) = (Vec::<Vec<PlacedJob<'_>>>::new(), BTreeMap::new());
+/// Groups the jobs of one chain into runs, without the first `skipped` jobs.
+fn placed<'a>(mut jobs: impl Iterator<Item = &'a JobState>, skipped: usize) -> Vec<Vec<PlacedJob<'a>>> {
+    let (mut runs, mut index_of) = (Vec::<Vec<PlacedJob<'a>>>::new(), BTreeMap::new());
     // Jobs of release 0.6.0 have no start in the log, and each of their versions is a step.
-    let mut unstarted_steps = 0;
+    let mut unstarted_steps = jobs.by_ref().take(skipped).map(|job| job.steps).sum();
     for job in jobs {
         let first = job.started.map(|start| start.version).or((job.steps > 0).then_some(unstarted_steps));
         unstarted_steps += job.steps;
@@ -295,7 +295,12 @@ impl ModelState {
     /// The model's runs, evaluations included, in the order in which it learned of them. Deleted ones are left out.
     #[must_use]
     pub fn runs(&self) -> Vec<Run<'_>> {
-        let own = placed(&self.jobs).into_iter().map(|jobs| Run {
+        self.runs_after(0)
+    }
+
+    /// The runs, without those whose jobs are all among the first `skipped`. One that has only some there lacks these.
+    fn runs_after(&self, skipped: usize) -> Vec<Run<'_>> {
+        let own = placed(self.jobs.iter(), skipped).into_iter().map(|jobs| Run {
             results: self.results.get(&jobs[0].job.job),
             jobs,
             lineage: &self.lineage,
@@ -308,7 +313,11 @@ impl ModelState {
     /// The run to which `job` belongs.
     #[must_use]
     pub fn run(&self, job: JobId) -> Option<Run<'_>> {
-        self.runs().into_iter().find(|run| run.has(job))
+        // Each step asks for its run, which must not take longer with every earlier one.
+        let before = |end: usize, id: JobId| self.jobs.iter().take(end).rposition(|other| other.job == id);
+        let resumed = |index: &usize| before(*index, self.jobs[*index].spec.continues()?);
+        let first = std::iter::successors(before(self.jobs.len(), job), resumed).last();
+        self.runs_after(first.unwrap_or(self.jobs.len())).into_iter().find(|run| run.has(job))
     }
 
     /// The id of the run to which `job` belongs.

@@ -143,7 +143,7 @@ fn of_two_jobs_that_resume_one_version_the_second_fails() {
     let resuming = |id| ControlEntry::JobSubmitted { job: JobId([id; 16]), spec: spec.clone(), at: Timestamp(1) };
     let winner = JobId([3; 16]);
     apply(&mut state, &[resuming(3), resuming(4), trained(winner, 2), ended(winner), resuming(5)]);
-    let has_failed: Vec<bool> = state.jobs[2..].iter().map(|job| job.failure.is_some()).collect();
+    let has_failed: Vec<bool> = state.jobs.iter().skip(2).map(|job| job.failure.is_some()).collect();
     assert_eq!(has_failed, [false, true, true]);
     assert_eq!(state.running_job(), None);
     assert_eq!(state.reference.unwrap().weights, named("base"));

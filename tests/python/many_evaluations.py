@@ -1,4 +1,4 @@
-"""A step's cost after 50 and after 5,000 evaluations on eight task sets. `starling` must be in PATH."""
+"""A step's cost after 50 and after 5,000 evaluations on eight task sets, and after 5 and 300 jobs. `starling` must be in PATH."""
 
 import pathlib
 import re
@@ -19,7 +19,7 @@ for line in sys.stdin:
 SETS = ", ".join(f'{{ name = "set-{number}", train = "rows.jsonl", heldout = "rows.jsonl" }}' for number in range(8))
 
 
-def run(pool, steps, every):
+def run(pool, steps, every, look_every_s=1):
     """Runs a job, and returns the server's CPU seconds and written bytes for each of its steps."""
 
     def used():
@@ -38,7 +38,7 @@ def run(pool, steps, every):
         tasks = [{SETS}]
     """
     pool.submit(job, [{"id": "a"}])
-    until(lambda: time.sleep(1) or (model_of(server).get("version") or 0) >= version + steps, 1800)
+    until(lambda: time.sleep(look_every_s) or (model_of(server).get("version") or 0) >= version + steps, 1800)
     return [(after - earlier) / steps for after, earlier in zip(used(), before)]
 
 
@@ -68,9 +68,21 @@ class ManyEvaluations(unittest.TestCase):
             self.assertEqual(sum(len(job["evaluations"]) for job in client.command("job", "list")["jobs"]), 5000)
             self.assertLess(len(str(old.nodes[0].status())), 1 << 20)
             client_of(young)
-            # CPU time depends on the machine's load, so both run at once. The steps span several of RocksDB's compactions.
-            with ThreadPoolExecutor() as threads:
-                early, late = threads.map(lambda pool: run(pool, 2000, every=0), (young, old))
-            print(f"CPU seconds and bytes of a step: {early} after 50 evaluations, {late} after 5,000")
-            for before, after in zip(early, late):
-                self.assertLess(after, 1.25 * before)
+            self.compare(young, old, 2000, "50 and 5,000 evaluations")
+
+    def test_a_step_costs_the_same_after_300_jobs(self):
+        with Pool() as young, Pool() as old:
+            for pool, jobs in ((young, 5), (old, 300)):
+                pool.server()
+                client_of(pool)
+                for _ in range(jobs):
+                    run(pool, 1, every=1, look_every_s=0.1)
+            self.compare(young, old, 1000, "5 and 300 jobs")
+
+    def compare(self, young, old, steps, histories):
+        # CPU time depends on the machine's load, so both run at once. The steps span several of RocksDB's compactions.
+        with ThreadPoolExecutor() as threads:
+            early, late = threads.map(lambda pool: run(pool, steps, every=0), (young, old))
+        print(f"CPU seconds and bytes of a step after {histories}: {early} and {late}", flush=True)
+        for before, after in zip(early, late):
+            self.assertLess(after, 1.25 * before)

@@ -220,10 +220,14 @@ impl NodeCore {
     }
 }
 
-/// The runs and evaluations that users see. A job that only chooses the served weights is nothing to list once it has.
-pub(crate) fn listed_runs(state: &ModelState) -> Vec<Run<'_>> {
+/// Whether users see `run`. A job that only chooses the served weights is nothing to list once it has.
+pub(crate) fn is_listed(run: &Run<'_>) -> bool {
+    !run.first_job().spec.only_serves() || run.first_job().end.is_none()
+}
+
+fn listed_runs(state: &ModelState) -> Vec<Run<'_>> {
     let mut runs = state.runs();
-    runs.retain(|run| !run.first_job().spec.only_serves() || run.first_job().end.is_none());
+    runs.retain(is_listed);
     runs
 }
 

@@ -1,7 +1,7 @@
 //! The status of a model: version, term, jobs, and the leader's progress with the next step.
 
 use crate::NodeCore;
-use crate::history::listed_runs;
+use crate::history::is_listed;
 use crate::models::LeaderError;
 use starling_protocol::control::ModelState;
 use starling_protocol::roster::Level;
@@ -9,6 +9,7 @@ use starling_protocol::run::Run;
 use starling_protocol::status::{Blocker, JobStatus, ModelStatus};
 use starling_protocol::wire::{Ask, LeaderReply};
 use starling_protocol::{ModelName, NodeId};
+use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::timeout;
 
@@ -167,13 +168,16 @@ impl NodeCore {
 /// The jobs that a status has: see [`ModelStatus::jobs`].
 #[must_use]
 pub fn recent_jobs(state: &ModelState) -> Vec<JobStatus> {
-    let (runs, served) = (listed_runs(state), state.served_step());
+    let served = state.served_step();
     let newest: Vec<_> = state.jobs.iter().rev().take(RECENT_JOBS).map(|job| job.job).collect();
     let is_recent = |run: &&Run<'_>| {
         let job = run.current_job();
         job.end.is_none() || newest.contains(&job.job) || served.as_ref().is_some_and(|served| served.job == run.id())
     };
-    let mut recent: Vec<_> = runs.iter().filter(is_recent).collect();
-    recent.sort_by_key(|run| state.jobs.iter().position(|job| job.job == run.current_job().job));
+    let unfinished = state.jobs.iter().filter(|job| job.end.is_none()).map(|job| job.job);
+    let jobs = unfinished.chain(newest.iter().copied()).chain(served.as_ref().map(|served| served.job));
+    let runs: BTreeMap<_, _> = jobs.filter_map(|job| state.run(job)).map(|run| (run.id(), run)).collect();
+    let mut recent: Vec<_> = runs.values().filter(|run| is_listed(run)).filter(is_recent).collect();
+    recent.sort_by_cached_key(|run| state.jobs.iter().rposition(|job| job.job == run.current_job().job));
     recent.into_iter().map(JobStatus::from).collect()
 }

@@ -13,6 +13,7 @@ use crate::time::Timestamp;
 use serde::{Deserialize, Serialize};
 use std::borrow::Cow;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
 /// The files of a run. While it is the model's current one, the model's state has its newest version and checkpoints.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -65,7 +66,7 @@ pub struct CarriedRun {
 
 impl CarriedRun {
     pub(super) fn run(&self) -> Option<Run<'_>> {
-        let jobs = placed(&self.jobs).into_iter().next()?;
+        let jobs = placed(self.jobs.iter(), 0).into_iter().next()?;
         Some(Run { jobs, lineage: &self.lineage, results: Some(&self.results), chain: None })
     }
 }
@@ -176,8 +177,13 @@ impl<'a> Run<'a> {
 }
 
 impl ModelState {
-    fn all_results(&self) -> impl Iterator<Item = &RunResults> {
-        self.results.values().chain(self.carried.iter().map(|run| &run.results))
+    /// The files that runs keep, and that must not get lost.
+    pub(crate) fn manifests_of_results(&self) -> impl Iterator<Item = &Manifest> {
+        self.results.values().chain(self.carried.iter().map(|run| &run.results)).flat_map(RunResults::needed)
+    }
+
+    pub(super) fn results_mut(&mut self) -> &mut BTreeMap<JobId, RunResults> {
+        Arc::make_mut(&mut self.results)
     }
 
     /// The versions of the chain that are kept for any reason, besides the newest ones.
@@ -186,7 +192,7 @@ impl ModelState {
         checkpoints.map(|kept| &kept.weights).chain(self.pins.iter().map(|(_, pin)| pin)).chain(&self.promotions.kept)
     }
 
-    /// The files of runs that must not get lost, and those from which jobs are going to start.
+    /// The files from which jobs are going to start, and the steps of carried runs.
     pub(crate) fn manifests_of_runs(&self) -> impl Iterator<Item = &Manifest> {
         // A job that was stopped before it began can be resumed, unless release 0.6.0 has let go of its tasks.
         let is_new = |job: &JobState| job.started.is_some() || job.spec.start.is_some();
@@ -197,7 +203,7 @@ impl ModelState {
             job.spec.start.iter().flat_map(|start| start.manifests()).chain(tasks)
         });
         let steps = self.carried.iter().filter_map(|run| run.steps.as_ref());
-        self.all_results().flat_map(RunResults::needed).chain(&self.source).chain(starts).chain(steps)
+        self.source.iter().chain(starts).chain(steps)
     }
 
     /// The optimizer states and peaks of earlier runs, each with the time at which its run was last submitted. Nodes keep
@@ -250,7 +256,7 @@ impl ModelState {
         let results = runs.iter().filter(|run| run.trains() && !run.is_carried()).filter_map(results_of).collect();
         let current = runs.iter().filter(|run| run.is_current()).flat_map(Run::checkpoints);
         let checkpoints = current.map(|(_, kept)| kept.clone()).collect();
-        (self.results, self.checkpoints) = (results, checkpoints);
+        (self.results, self.checkpoints) = (Arc::new(results), checkpoints);
     }
 
     /// Moves the newest version, the optimizer state and the checkpoints to the results of their run.
@@ -265,7 +271,7 @@ impl ModelState {
             versions.chain(last.map(|last| Checkpoint { optimizer_state, ..last })).for_each(|kept| results.add(kept));
             (results.reference, results.tasks) = (run.reference().cloned(), run.task_sets());
             let id = run.id();
-            self.results.insert(id, results);
+            self.results_mut().insert(id, results);
         }
         self.checkpoints.clear();
         self.optimizer_state = None;
@@ -276,7 +282,10 @@ impl ModelState {
         let Some(run) = self.run(job).filter(|run| !run.is_carried() && run.results.is_some()) else { return };
         let best = |step| run.checkpoint_at(CheckpointKind::Best, step);
         let (id, best): (_, Vec<_>) = (run.id(), run.best_steps().into_iter().filter_map(best).collect());
-        let versions = &mut self.results.entry(id).or_default().versions;
+        if run.results.iter().flat_map(|it| &it.versions).filter(|kept| kept.kind == CheckpointKind::Best).eq(&best) {
+            return;
+        }
+        let versions = &mut self.results_mut().entry(id).or_default().versions;
         versions.retain(|kept| kept.kind != CheckpointKind::Best);
         versions.extend(best);
     }
@@ -286,7 +295,7 @@ impl ModelState {
         let Some(run) = self.run(id).filter(|run| !run.is_current()) else { return };
         let is_kept = run.results.into_iter().flat_map(|it| &it.versions).any(|kept| kept.kind == CheckpointKind::Last);
         if let Some(last) = run.checkpoint_at(CheckpointKind::Last, run.last_step()).filter(|_| !is_kept) {
-            self.results.entry(id).or_default().add(last);
+            self.results_mut().entry(id).or_default().add(last);
         }
     }
 
@@ -327,12 +336,12 @@ impl ModelState {
             self.checkpoints.clear();
         }
         pins.iter().try_for_each(|name| self.pins.set(name, None).map(drop))?;
-        self.results.remove(&id);
+        self.results_mut().remove(&id);
         for carried in self.carried.iter_mut().filter(|run| run.jobs.iter().any(|job| job.job == id)) {
             (carried.results, carried.steps) = Default::default();
         }
-        let all = self.jobs.iter_mut().chain(self.carried.iter_mut().flat_map(|run| &mut run.jobs));
-        for job in all.filter(|job| jobs.contains(&job.job)) {
+        let carried = self.carried.iter_mut().flat_map(|run| &mut run.jobs).filter(|job| jobs.contains(&job.job));
+        for job in self.jobs.matching_mut(|job| jobs.contains(&job.job)).chain(carried) {
             job.is_deleted = true;
             (job.evaluations, job.difficulties, job.sets, job.spec.tasks, job.spec.script) = Default::default();
         }

@@ -253,7 +253,7 @@ impl ModelState {
             self.jobs[index].go_on_after(done_steps);
             self.take_over_progress(index);
         }
-        if let Some(first) = self.jobs.iter_mut().rfind(|job| job.job == run) {
+        if let Some(first) = self.jobs.matching_mut(|job| job.job == run).next_back() {
             first.spec.origin = origin;
         }
         let evaluates = self.run(id).is_some_and(|run| run.wants_evaluation_before(&self.jobs[index]));
@@ -295,7 +295,7 @@ impl ModelState {
         let Some(run) = self.run(job).filter(Run::trains) else { return };
         let first = run.checkpoint_at(CheckpointKind::Base, run.first_step()).filter(|_| run.results.is_none());
         let (id, tasks) = (run.id(), run.task_sets());
-        let results = self.results.entry(id).or_default();
+        let results = self.results_mut().entry(id).or_default();
         results.tasks = tasks;
         results.versions.extend(first);
     }
@@ -305,7 +305,7 @@ impl ModelState {
         let number = to.version.steps();
         let former_run = self.serving_job().map(|job| self.run_id(job));
         let had_starts = self.jobs.iter().any(|job| job.started.is_some());
-        for job in &mut self.jobs {
+        for job in self.jobs.matching_mut(|_| true) {
             if job.started.take_if(|start| start.version > number).is_some() {
                 job.evaluations.to_mut().retain(|_| job.spec.steps == 0);
                 job.sets = vec![SetProgress::default(); job.spec.tasks.len()];
@@ -322,11 +322,11 @@ impl ModelState {
                 self.take_over_progress(index);
             }
         }
-        for results in self.results.values_mut() {
+        for results in self.results_mut().values_mut() {
             results.versions.retain(|kept| kept.weights.version.steps() <= number);
             results.versions.iter_mut().for_each(|kept| drop(kept.optimizer_state.take_if(|(of, _)| *of > to.version)));
         }
-        self.results.retain(|_, results| !results.versions.is_empty());
+        self.results_mut().retain(|_, results| !results.versions.is_empty());
         for run in self.results.keys().copied().collect::<Vec<_>>() {
             self.keep_last(run);
             self.keep_best(run);

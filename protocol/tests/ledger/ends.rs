@@ -214,7 +214,7 @@ fn a_failure_ranks_below_a_finished_episode_whatever_that_one_earned() {
 }
 
 fn best_step(job: &JobState) -> u64 {
-    let model = ModelState { jobs: vec![job.clone()], ..ModelState::default() };
+    let model = ModelState { jobs: [job.clone()].into_iter().collect(), ..ModelState::default() };
     model.run(job.job).unwrap().best_step().unwrap()
 }
 

@@ -94,11 +94,11 @@ fn only_a_resume_with_the_same_tasks_and_seed_goes_on_where_a_job_has_stopped() 
     for (next, start) in [(resume.clone(), 3), (spec, 0), (JobSpec { seed: 2, ..resume }, 0), (other_tasks, 0)] {
         let mut job = Job::new(next, &[1000]);
         job.state.job = JobId([8; 16]);
-        let jobs = vec![first.clone(), job.state.clone()];
+        let jobs = [first.clone(), job.state.clone()].into_iter().collect();
         let mut model = ModelState { jobs, version: PolicyVersion(3), ..ModelState::default() };
         let started = ControlEntry::JobStarted { job: job.state.job, restart: None, optimizer_holders: Vec::new() };
         assert_eq!(model.apply(Term(1), &started), Applied::Yes);
-        let job = run(Job { state: model.jobs.remove(1), ..job });
+        let job = run(Job { state: model.jobs[1].clone(), ..job });
         assert_eq!(job.trained_of(0), job.order(0, 6)[start..start + 3]);
     }
 }

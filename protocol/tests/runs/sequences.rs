@@ -162,13 +162,16 @@ impl Side {
     fn start(&mut self, dice: &Dice) -> Option<()> {
         let job = self.reference.running().filter(|(_, job)| job.began.is_none())?.1.id;
         let served = self.model.served();
-        let jobs = self.model.state.jobs.iter_mut().filter(|it| it.job == job && dice.bug == Some(Bug::SkipRestart));
+        let jobs = self.model.state.jobs.matching_mut(|it| it.job == job && dice.bug == Some(Bug::SkipRestart));
         for start in jobs.filter_map(|it| it.spec.start.as_deref_mut()).filter(|it| matches!(it, Start::Source(_))) {
             *start = Start::Weights(served.clone());
         }
         self.reference.start(&self.model.store);
         self.model.start();
-        for results in self.model.state.results.values_mut().filter(|_| dice.bug == Some(Bug::DropLast)) {
+        for results in std::sync::Arc::make_mut(&mut self.model.state.results)
+            .values_mut()
+            .filter(|_| dice.bug == Some(Bug::DropLast))
+        {
             results.versions.retain(|kept| kept.kind != CheckpointKind::Last);
         }
         Some(())
@@ -226,9 +229,7 @@ impl Side {
         }
         let job = self.model.submit(dice.tick(), self.model.resuming(run.id(), &settings, steps));
         self.reference.resume(run.id(), Job::new(job, settings, run.last_step() + steps));
-        for earlier in
-            self.model.state.jobs.iter_mut().filter(|it| dice.bug == Some(Bug::ForgetBest) && run.has(it.job))
-        {
+        for earlier in self.model.state.jobs.matching_mut(|it| dice.bug == Some(Bug::ForgetBest) && run.has(it.job)) {
             earlier.evaluations.to_mut().clear();
         }
         Some(())

@@ -248,7 +248,7 @@ fn delete(
 
 /// Jobs of these models that are over: no step will use their rollouts any more.
 fn jobs_over(models: &Models) -> BTreeSet<JobId> {
-    let jobs = models.iter().flat_map(|(_, state)| &state.jobs);
+    let jobs = models.iter().flat_map(|(_, state)| state.jobs.iter());
     jobs.filter(|job| job.end.is_some()).map(|job| job.job).collect()
 }
 

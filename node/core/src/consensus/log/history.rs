@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 use std::io;
+use std::sync::Arc;
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -10,6 +11,7 @@ use starling_protocol::JobId;
 use starling_protocol::codec::stored::encode;
 use starling_protocol::control::{JobState, ModelState};
 use starling_protocol::evaluations::Evaluations;
+use starling_protocol::jobs::Jobs;
 use starling_protocol::run::RunResults;
 use starling_storage::schema::{raft_meta_key, successor};
 use starling_storage::{Batch, Family};
@@ -22,33 +24,40 @@ const PAGE: usize = 256;
 /// The parts of a model's state that grow with its history.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct HistoryRows {
-    /// Without their evaluations.
-    jobs: Vec<JobState>,
-    /// Those of each job that has any.
-    evaluations: BTreeMap<JobId, Evaluations>,
-    results: BTreeMap<JobId, RunResults>,
+    jobs: Jobs,
+    /// The evaluations of the jobs of carried runs, which themselves stay in the state.
+    carried: BTreeMap<JobId, Evaluations>,
+    results: Arc<BTreeMap<JobId, RunResults>>,
 }
 
-fn jobs_of(state: &mut ModelState) -> impl Iterator<Item = &mut JobState> {
-    state.jobs.iter_mut().chain(state.carried.iter_mut().flat_map(|run| &mut run.jobs))
+fn carried_jobs(state: &mut ModelState) -> impl Iterator<Item = &mut JobState> {
+    state.carried.iter_mut().flat_map(|run| &mut run.jobs)
 }
 
 impl HistoryRows {
     /// Moves them out of `state`.
     pub(super) fn take_from(state: &mut ModelState) -> Self {
-        let evaluated = jobs_of(state).filter(|job| !job.evaluations.is_empty());
-        let evaluations = evaluated.map(|job| (job.job, std::mem::take(&mut job.evaluations))).collect();
-        Self { jobs: std::mem::take(&mut state.jobs), evaluations, results: std::mem::take(&mut state.results) }
+        let carried = carried_jobs(state).map(|job| (job.job, std::mem::take(&mut job.evaluations))).collect();
+        Self { jobs: std::mem::take(&mut state.jobs), carried, results: std::mem::take(&mut state.results) }
     }
 
-    pub(super) fn put_into(mut self, state: &mut ModelState) {
-        state.jobs.append(&mut self.jobs);
-        state.results.append(&mut self.results);
-        for job in jobs_of(state) {
-            if let Some(evaluations) = self.evaluations.get(&job.job) {
-                job.evaluations = evaluations.clone();
-            }
+    pub(super) fn put_into(self, state: &mut ModelState) {
+        self.jobs.iter().for_each(|job| state.jobs.push(job.clone()));
+        Arc::make_mut(&mut state.results).extend(Arc::unwrap_or_clone(self.results));
+        for job in carried_jobs(state) {
+            job.evaluations = self.carried.get(&job.job).cloned().unwrap_or_default();
         }
+    }
+
+    /// The evaluations of the carried jobs, and of the other jobs at `indexes`.
+    fn evaluations(&self, indexes: &[usize]) -> BTreeMap<JobId, Evaluations> {
+        let jobs = indexes.iter().filter_map(|index| self.jobs.get(*index));
+        self.carried.clone().into_iter().chain(jobs.map(|job| (job.job, job.evaluations.clone()))).collect()
+    }
+
+    /// The row of the job at `index`.
+    fn job(&self, index: usize) -> Option<JobState> {
+        Some(JobState { evaluations: Evaluations::default(), ..self.jobs.get(index)?.clone() })
     }
 }
 
@@ -58,7 +67,10 @@ impl Disk {
         for (job, evaluation) in self.rows("evaluations")? {
             evaluations.entry(job).or_default().to_mut().push(evaluation);
         }
-        Ok(HistoryRows { jobs: self.rows("jobs")?, evaluations, results: self.rows("results")?.into_iter().collect() })
+        let evaluated =
+            |job: JobState| JobState { evaluations: evaluations.remove(&job.job).unwrap_or_default(), ..job };
+        let jobs = self.rows("jobs")?.into_iter().map(evaluated).collect();
+        Ok(HistoryRows { jobs, carried: evaluations, results: Arc::new(self.rows("results")?.into_iter().collect()) })
     }
 
     fn rows<T: DeserializeOwned>(&self, kind: &'static str) -> io::Result<Vec<T>> {
@@ -77,19 +89,22 @@ impl Disk {
 
     /// Adds to `batch` what changes the rows from `old` to `new`.
     pub(super) fn change_history_rows(&self, batch: &mut Batch, old: &HistoryRows, new: &HistoryRows) {
-        for index in 0..old.jobs.len().max(new.jobs.len()) {
-            if old.jobs.get(index) != new.jobs.get(index) {
-                self.set_row(batch, &format!("jobs/{index:010}"), new.jobs.get(index));
+        let changed: Vec<_> = old.jobs.unshared_with(&new.jobs).collect();
+        for (index, job) in changed.iter().map(|index| (*index, new.job(*index))) {
+            if old.job(index) != job {
+                self.set_row(batch, &format!("jobs/{index:010}"), job);
             }
         }
-        for run in keys_of_both(&old.results, &new.results) {
-            if old.results.get(run) != new.results.get(run) {
-                self.set_row(batch, &format!("results/{run}"), new.results.get_key_value(run));
+        if !Arc::ptr_eq(&old.results, &new.results) {
+            for run in keys_of_both(&old.results, &new.results) {
+                if old.results.get(run) != new.results.get(run) {
+                    self.set_row(batch, &format!("results/{run}"), new.results.get_key_value(run));
+                }
             }
         }
-        let none = Evaluations::default();
-        for job in keys_of_both(&old.evaluations, &new.evaluations) {
-            let [old, new] = [old, new].map(|rows| rows.evaluations.get(job).unwrap_or(&none));
+        let (none, old, new) = (Evaluations::default(), old.evaluations(&changed), new.evaluations(&changed));
+        for job in keys_of_both(&old, &new) {
+            let [old, new] = [&old, &new].map(|of_jobs| of_jobs.get(job).unwrap_or(&none));
             for index in old.common_len(new)..old.len().max(new.len()) {
                 self.set_row(batch, &format!("evaluations/{job}/{index:010}"), new.get(index).map(|it| (job, it)));
             }

@@ -2,7 +2,6 @@
 //! `Arc` that is replaced, never changed.
 
 use parking_lot::Mutex;
-use std::collections::BTreeSet;
 use std::io;
 use std::sync::Arc;
 
@@ -62,9 +61,7 @@ impl StateMachine {
         steps: &mut Vec<(StepCommitted, Term)>,
     ) -> io::Result<()> {
         let (applied, steps) = (self.applied(), std::mem::take(steps));
-        let needed: BTreeSet<_> = self.state.needed_manifests().map(|manifest| manifest.hash).collect();
-        let released: Vec<_> =
-            self.feed.get().needed_manifests().filter(|it| !needed.contains(&it.hash)).cloned().collect();
+        let released = self.state.released_since(&self.feed.get());
         let stored = self.saved_history.take();
         let save = move |disk: &Disk| {
             if !released.is_empty() {
