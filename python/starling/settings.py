@@ -266,6 +266,8 @@ class EvaluateSettings(TypedDict, total=False):
     """The lowest reward that counts as a pass in pass@k and pass^k."""
     patience: int
     """Stops the job after so many evaluations in a row without an improvement; 0 means never."""
+    heldout: str
+    """The gate's tasks, which `train` sets from its own `heldout`."""
 
 
 class EpisodeSettings(TypedDict, total=False):

@@ -2,7 +2,9 @@
 
 import http.client
 import json
+import math
 import threading
+import time
 import weakref
 
 from harness import REPOSITORY, starling, until
@@ -32,7 +34,10 @@ class App:
 
     def send(self, path, body=None):
         """The response's status, its body, and its `warning` header."""
-        if getattr(self._of_thread, "pid", None) != self.node.process.pid:
+        # The node closes idle connections.
+        is_fresh = time.monotonic() < getattr(self._of_thread, "used", -math.inf) + 30
+        self._of_thread.used = time.monotonic()
+        if not is_fresh or self._of_thread.pid != self.node.process.pid:
             address = self.node.control_api()["http"].removeprefix("http://")
             self._of_thread.pid, self._of_thread.connection = self.node.process.pid, http.client.HTTPConnection(address, timeout=120)
             weakref.finalize(self, self._of_thread.connection.close)
