@@ -266,11 +266,12 @@ class Banking(Case):
         rate(itertools.chain(*late))
         until(lambda: {apps[0].state(call) for call in acknowledged} <= {"trained", "dropped"}, 900)
         until(lambda: served(gateways[0])["gate"]["step"] == job.steps // 5 * 5, 900)
-        calls, trained = served(gateways[0])["calls"], [episode["rollout"] for episode in job.episodes() if not episode["evaluation"]]
+        self.check(f"gain from {before:.3f}", [score() - before], 0.15)
         print(subprocess.check_output(["starling", "--data", gateways[0].data, "feedback", "status"], text=True))
+        calls, (at_server,) = served(gateways[0])["calls"], starling.jobs(data=servers[0].data)
+        trained = [episode["rollout"] for episode in at_server.episodes(evaluation=False)]
         self.assertEqual(calls["trained"] + sum(calls["dropped"].values()), len(acknowledged))
         self.assertEqual([len(trained), len(set(trained))], [calls["trained"]] * 2)
-        self.check(f"gain from {before:.3f}", [score() - before], 0.15)
 
 
 @acceptance
