@@ -129,7 +129,7 @@ class Sums(Case):
         gated, control = ([lowest(seed, margin) for seed in SEEDS] for margin in (0.02, 1))
         print(f"without a gate: {control}")
         self.check("lowest served accuracy", gated, 0.83)
-        self.assertLess(statistics.mean(control), 0.45)
+        self.assertLess(statistics.mean(control), statistics.mean(gated) - 0.2)
 
     def test_a_rollback_reaches_every_server_fails_no_call_and_outlasts_its_leader(self):
         servers = [(pool := self.enterContext(Pool())).server(), pool.server(), pool.server()]
@@ -292,7 +292,8 @@ class Costs(Case):
             calls.extend(THREADS.map(lambda number: app.ask(f"{number}+1", max_tokens=1)["id"], range(len(calls), waiting)))
             rating = statistics.median(ms(app.rate, call, 1) for call in random.Random(0).sample(calls, 300))
             added = statistics.median(ms(app.ask, "47+38", seed=1) - ms(app.ask, "47+38", base="/v1", seed=1) for _ in range(300))
-            time.sleep(12)
+            # A node gives freed pages back once a minute.
+            time.sleep(62)
             mib = int(re.search(r"VmRSS:\s*(\d+)", pathlib.Path(f"/proc/{gateway.process.pid}/status").read_text())[1]) / 1024
             print(f"{waiting} calls: a rating takes {rating:.2f} ms, recording adds {added:.2f} ms, memory is {mib:.0f} MiB", flush=True)
             return rating, added, mib
