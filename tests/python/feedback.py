@@ -119,6 +119,20 @@ class Ratings(Case):
         starling.resume(job, steps=1, data=server.data).wait()
         self.until_trained(other, calls)
 
+    def test_calls_are_answered_and_rated_without_a_leader(self):
+        servers = [self.pool.server() for _ in range(3)]
+        job, app = train(self, servers[0], **SMALL), App(servers[0])
+        app.until_recorded()
+        until(lambda: len(servers[0].get(f"models/{job.model}")["voters"]) == 3 and SERVED in str(servers[0].status()["serving"]))
+        for server in servers[1:]:
+            server.kill()
+        until(lambda: not servers[0].get(f"models/{job.model}").get("leader"))
+        self.assertEqual(text_of(app.ask("47+38", seed=5)), text_of(app.ask("47+38", base="/v1", seed=5)))
+        calls = self.fill_step(app)
+        self.assertEqual({app.state(call) for call in calls}, {"rated"})
+        servers[1].start()
+        self.until_trained(app, calls)
+
     def test_unrated_calls_train_with_their_default(self):
         node = self.pool.server()
         job, app = train(self, node, **{**SMALL, "feedback": {"unrated": 0, "wait": "3s", "settle": "1s"}}), App(node)
