@@ -129,7 +129,7 @@ class Sums(Case):
         gated, control = ([lowest(seed, margin) for seed in SEEDS] for margin in (0.02, 1))
         print(f"without a gate: {control}")
         self.check("lowest served accuracy", gated, 0.83)
-        self.assertLess(statistics.mean(control), statistics.mean(gated) - 0.2)
+        self.assertLess(statistics.mean(control), 0.45)
 
     def test_a_rollback_reaches_every_server_fails_no_call_and_outlasts_its_leader(self):
         servers = [(pool := self.enterContext(Pool())).server(), pool.server(), pool.server()]
