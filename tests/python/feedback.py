@@ -148,6 +148,11 @@ class Gate(Case):
         response = App(node).ask("47+38", base="/v1", temperature=0, logprobs=True)
         return [(token["token"], round(token["logprob"], 5)) for token in response["choices"][0]["logprobs"]["content"]]
 
+    def next_answers(self, node, former):
+        until(lambda: self.answers(node) != former)
+        # The first answer that differs may have begun with the former weights.
+        return self.answers(node)
+
     def test_only_versions_that_pass_are_served_and_a_rollback_holds(self):
         told = self.pool.root / "told"
         told.touch()
@@ -165,14 +170,14 @@ class Gate(Case):
         first = self.answers(node)
         self.assertEqual((step(1, 0.4), self.answers(node)), ("failed", first))
         self.assertEqual(step(2, 0.49), "promoted")
-        second = until(lambda: (now := self.answers(node)) != first and now)
+        second = self.next_answers(node, first)
         # The best score is still the start's, so small losses cannot add up.
         self.assertEqual((step(3, 0.475), self.answers(node)), ("failed", second))
         node.command("model", "rollback", SERVED)
         until(lambda: self.answers(node) == first)
         self.assertEqual((step(4, 0.9), self.answers(node)), ("suspended", first))
         node.command("model", "promote", f"{job.id}@best")
-        best = until(lambda: (now := self.answers(node)) != first and now)
+        best = self.next_answers(node, first)
         self.assertEqual([version["kind"] for version in served(node)["versions"]], ["first", "gate", "rollback", "owner"])
         until(lambda: {"promoted", "gate_failed", "rolled_back"} <= set(told.read_text().split()))
 
