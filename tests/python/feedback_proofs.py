@@ -115,18 +115,19 @@ class Sums(Case):
         self.check("thumbs-down", [run(seed) for seed in SEEDS], 0.64)
 
     def test_the_gate_keeps_inverted_ratings_from_the_users(self):
-        def lowest(seed, margin):
-            node, job, app = self.start(seed, serve={"as": SERVED, "margin": margin}, steps=20)
+        def lowest(seed, margin, every):
+            node, job, app = self.start(seed, serve={"as": SERVED, "margin": margin}, evaluate={"every": every}, steps=20)
             scores = []
             for step, tasks in zip(range(20), batches(SUMS, seed, BATCH)):
-                until(lambda step=step: job.steps >= step and (served(node)["gate"] or {"step": -1})["step"] >= step // 5 * 5)
+                until(lambda step=step: job.steps >= step and (served(node)["gate"] or {"step": -1})["step"] >= step // every * every)
                 self.rate(app, [(call, is_right != (step >= 10)) for call, is_right in self.answers(app, tasks)])
                 scores += [accuracy(node, SERVED, temperature=0, repeats=1)] if step in (11, 16) else []
             job.thread.join()
             time.sleep(1)
             return min(*scores, accuracy(node, SERVED, temperature=0, repeats=1))
 
-        gated, control = ([lowest(seed, margin) for seed in SEEDS] for margin in (0.02, 1))
+        # Without a gate, users get every version at once.
+        gated, control = ([lowest(seed, *gate) for seed in SEEDS] for gate in ((0.02, 5), (1, 1)))
         print(f"without a gate: {control}")
         self.check("lowest served accuracy", gated, 0.83)
         self.assertLess(statistics.mean(control), 0.45)
