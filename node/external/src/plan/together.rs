@@ -67,9 +67,7 @@ impl BasePlan {
                     let plan = Plan::without_remedies(PlanInput { trainer: Some(spec), ..only.input });
                     plan.ok().filter(|plan| plan.cannot_train.is_none())
                 });
-                let trainers: Vec<Plan> = trained.collect::<Option<_>>()?;
-                let cache_bytes = trainers.first().unwrap_or(&only.alone).kv_cache_bytes;
-                Some(vec![Self { serving: only.with_cache(cache_bytes)?, trainers }])
+                Some(vec![Self { serving: only.alone.clone(), trainers: trained.collect::<Option<_>>()? }])
             }
             all => layouts(all).iter().find_map(|layout| layout.plan(all)),
         }

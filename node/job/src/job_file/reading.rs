@@ -296,7 +296,6 @@ impl JobFile {
                 dtype: t.dtype,
                 update_kl_target: t.update_kl_target,
                 former_versions: 0,
-                sample_tokens_max: None,
             },
             tasks: Vec::new(),
             evaluate: self.evaluate.spec(),
