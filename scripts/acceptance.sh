@@ -16,10 +16,10 @@ parts_of() {
     simulator) echo simulation seeds pools planted long_jobs ;;
     mesh) echo homes internet timing large_tasks stalls home_machines second_run shared_steps many_models many_jobs many_evaluations forks guest suspension feedback ;;
     engines) echo slow engines torch torch_wheel scaling engine_install pairs int4 images verification volunteers ;;
-    cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_stub_torch cuda_cards first_gpu shared_engines cuda ;;
+    cuda) echo cuda_stub cuda_stub_trainer cuda_stub_node cuda_stub_torch cuda_steps cuda_cards first_gpu shared_engines cuda ;;
     ecosystem) echo conformance environments frameworks published notebook comparisons exports ;;
     packages) echo rustdoc audit packages tutorials old_linux image windows arm three_systems macos ;;
-    by_name) echo feedback_banking learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up previous_release ;;
+    by_name) echo waits feedback_banking learning steps_to_reward time_to_reward recipes babyai bfcl browser int4_recipes publish real_pools speed_up previous_release ;;
   esac
 }
 # The last run of each part: its name, the release, the commit, the result, the minutes and the size.
@@ -66,6 +66,12 @@ with_trl() {
   PATH="$target/release:$PATH" "$python" "$@"
 }
 recipe() { with_trl tests/python/recipes.py "$target/recipes" "$@"; }
+# It needs GSM8K, a file of that data set.
+waits() {
+  scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
+  PYTHONPATH="$target/recipes/site-packages" with_trl tests/peers/waits.py --model "$target/models/SmolLM2-135M-Instruct" \
+    --gsm8k "${GSM8K:?expected a file of the data set}"
+}
 # These two need BANKING77, a folder with train.csv and test.csv.
 learning() {
   scripts/fetch_models.sh "$target/models" SmolLM2-135M-Instruct || return
@@ -179,6 +185,7 @@ torch_wheel() {
   make packages && wheels=("$target"/packages/*.whl) && python3 -m venv --clear "$venv" &&
     "$venv/bin/pip" install --quiet --disable-pip-version-check "${wheels[0]}[torch]" && "$venv/bin/python" tests/python/torch_wheel.py -v
 }
+cuda_steps() { install_cuda_stub && PATH="$target/release:$PATH" python3 tests/python/cuda_steps.py; }
 cuda_cards() { install_cuda_stub && STARLING_TEST_CALM_S=120 PATH="$target/release:$PATH" python3 tests/python/cuda_cards.py; }
 first_gpu() {
   local venv="$target/venv-wheel"

@@ -126,6 +126,9 @@ pub struct TrainerSpec {
     /// Number of versions before the current one whose weights the trainer keeps: see [`JobSpec::trainer_spec`].
     #[serde(skip)]
     pub former_versions: u32,
+    /// The tokens of the longest training sequence, if the job shows that beforehand.
+    #[serde(skip)]
+    pub sample_tokens_max: Option<u32>,
 }
 
 impl TrainerSpec {
@@ -152,6 +155,7 @@ impl Default for TrainerSpec {
             dtype: WeightDtype::F32,
             update_kl_target: None,
             former_versions: 0,
+            sample_tokens_max: None,
         }
     }
 }
@@ -176,13 +180,26 @@ pub struct TaskSetSpec {
     /// The same for `heldout`.
     #[serde(default)]
     pub heldout_index: Option<Manifest>,
+    /// The tokens of the longest prompt in `train` that the node has checked, if it has checked any.
+    #[serde(default)]
+    pub prompt_tokens_max: Option<u32>,
 }
 
 impl TaskSetSpec {
     /// A set with the job's settings, and without held-out tasks.
     #[must_use]
     pub fn new(name: String, weight: TaskWeight, train: Manifest) -> Self {
-        Self { name, weight, train, heldout: None, own: SetSettings::default(), train_index: None, heldout_index: None }
+        let own = SetSettings::default();
+        Self {
+            name,
+            weight,
+            train,
+            heldout: None,
+            own,
+            train_index: None,
+            heldout_index: None,
+            prompt_tokens_max: None,
+        }
     }
 
     /// The stored indexes of the set's files.
@@ -352,6 +369,8 @@ pub struct JobSpec {
     pub feedback: Option<Box<FeedbackSpec>>,
 }
 
+/// The highest `staleness_max`.
+pub(crate) const STALENESS_MAX: u32 = 8;
 /// Most deployers of a job.
 const DEPLOYERS_MAX: usize = 64;
 
@@ -372,7 +391,20 @@ impl JobSpec {
     #[must_use]
     pub fn trainer_spec(&self) -> TrainerSpec {
         let former_versions = if self.strangers == Strangers::Checked { self.staleness_max } else { 0 };
-        TrainerSpec { former_versions, ..self.trainer.clone() }
+        TrainerSpec { former_versions, sample_tokens_max: self.sample_tokens_max(), ..self.trainer.clone() }
+    }
+
+    /// The longest prompt with its completion, if each episode is one completion that a script's `reward` scores.
+    fn sample_tokens_max(&self) -> Option<u32> {
+        let script = self.script.as_ref().filter(|_| self.clients != Some(Clients::Any))?;
+        let names_length = script.generation_kwargs.0.keys().any(|field| field.starts_with("max_"));
+        if names_length || script.functions.keys().any(|argument| argument != "reward") {
+            return None;
+        }
+        let of_set = |set: &TaskSetSpec| {
+            Some(set.prompt_tokens_max?.saturating_add(set.own.sampling.unwrap_or(self.sampling).max_tokens))
+        };
+        self.tasks.iter().map(of_set).collect::<Option<Vec<_>>>()?.into_iter().max()
     }
 
     /// Refuses what would leave volunteers without work, or would train on their word.
@@ -387,6 +419,13 @@ impl JobSpec {
         )?;
         let expected = "\"off\" or \"trusted\" with a teacher, whose loss needs the servers' log-probabilities";
         need(self.teacher.is_none(), "strangers", expected, "\"checked\"")
+    }
+
+    /// The job's adapters, if they go on from those of the version that it starts from, given an equal shape. The job
+    /// behind a warm start gets fresh ones.
+    #[must_use]
+    pub fn continued_adapters(&self) -> Option<&LoraSpec> {
+        self.trainer.lora.as_ref().filter(|_| self.warm_start.is_none())
     }
 
     /// Whether callers bring the tasks of this job, instead of its task sets.
@@ -457,7 +496,7 @@ impl JobSpec {
         )?;
         need((1..=4096).contains(&self.groups_per_step), "groups_per_step", "1 to 4096", self.groups_per_step)?;
         need((2..=256).contains(&self.group_size), "group_size", "2 to 256", self.group_size)?;
-        need(self.staleness_max <= 8, "staleness_max", "0 to 8", self.staleness_max)?;
+        need(self.staleness_max <= STALENESS_MAX, "staleness_max", "0 to 8", self.staleness_max)?;
         let timeout_s = self.straggler_timeout().as_secs();
         need((1..=604_800).contains(&timeout_s), "straggler_timeout_s", "1 to 604800", timeout_s)?;
         let copies = 1..=REPLICATION_MAX;

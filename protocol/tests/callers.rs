@@ -264,6 +264,7 @@ fn rules_that_need_callers_tasks_are_refused_elsewhere() {
         own: Default::default(),
         train_index: None,
         heldout_index: None,
+        prompt_tokens_max: None,
     };
     with_tasks.tasks.push(set);
     let error = with_tasks.validate().unwrap_err();

@@ -48,6 +48,8 @@ def write_rows(rows: Iterable[Any], file: Path, argument: str, needs_prompt: boo
         except TypeError as error:
             raise ValueError(f"{place}: {error}") from None
 
+    # `json.dumps` would make an encoder for each row.
+    encode = json.JSONEncoder(allow_nan=False).encode
     begun, report_after_s, len_bytes = time.monotonic(), _FIRST_REPORT_AFTER_S, 0
     with file.open("w", encoding="utf-8") as lines:
         for index, row in enumerate(iterable(rows)):
@@ -61,7 +63,7 @@ def write_rows(rows: Iterable[Any], file: Path, argument: str, needs_prompt: boo
             if needs_prompt and name_in(row, "prompt") not in row:
                 raise ValueError(f"{argument}, row {index}: expected a column `prompt`, got the columns {list(row)}")
             try:
-                line = json.dumps(dict(row), allow_nan=False)
+                line = encode(dict(row))
             except (TypeError, ValueError):
                 line = json.dumps({str(name): column(index, name, value) for name, value in row.items()})
             len_bytes += lines.write(line + "\n")

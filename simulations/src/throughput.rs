@@ -48,6 +48,9 @@ pub struct Throughput {
     pub prefill_ratio: Option<f64>,
     /// Mean staleness of the trained tokens, over the steps behind the warm-up.
     pub staleness: f64,
+    /// When each step was committed, those of the warm-up too.
+    #[serde(skip)]
+    pub committed_at: Vec<Duration>,
     /// The tokens that each server sampled.
     #[serde(skip)]
     pub sampled: BTreeMap<NodeIx, u64>,
@@ -199,6 +202,7 @@ impl Meter {
                 / (self.trained + stale) as f64,
             trained_tokens: tokens as f64 / self.trained as f64,
             prefill_ratio: (self.prefill_computed > 0).then(|| self.prefill_computed as f64 / self.prefill_new as f64),
+            committed_at: self.steps.iter().map(|(at, _)| *at).collect(),
             busy: self.busy,
             staleness: self
                 .staleness

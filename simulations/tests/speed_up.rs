@@ -5,6 +5,7 @@
 
 use starling_simulations::run;
 use starling_simulations::scenario::parse;
+use starling_simulations::throughput::Throughput;
 use std::sync::Arc;
 
 const SCALE: u32 = 8;
@@ -74,17 +75,18 @@ impl Pool {
         lines.join("\n")
     }
 
-    /// At full size.
-    fn episodes_per_hour(self, seed: u64) -> f64 {
+    fn throughput(self, seed: u64) -> Throughput {
         let outcome = run(&Arc::new(parse(&self.scenario()).expect("a scenario")), seed, false);
         assert!(outcome.violations.is_empty(), "{self:?}, seed {seed}: {:?}", outcome.violations);
         let found = outcome.throughput.expect("steps behind the warm-up");
-        let step_s = found.step_s * f64::from(SCALE);
-        eprintln!(
-            "{self:?}, seed {seed}: {} steps of {step_s:.0} s, staleness {:.1}",
-            outcome.counts.steps, found.staleness
-        );
-        3600.0 * f64::from(self.episodes) / step_s
+        let (steps, step_s) = (outcome.counts.steps, found.step_s * f64::from(SCALE));
+        eprintln!("{self:?}, seed {seed}: {steps} steps of {step_s:.0} s, staleness {:.1}", found.staleness);
+        found
+    }
+
+    /// At full size.
+    fn episodes_per_hour(self, seed: u64) -> f64 {
+        3600.0 * f64::from(self.episodes) / (self.throughput(seed).step_s * f64::from(SCALE))
     }
 }
 
@@ -113,6 +115,24 @@ fn a_fast_server_on_a_thin_uplink_costs_at_most_a_tenth_of_the_steps() {
     let found = [1, 2, 3, 4, 5].map(|seed| (steps(&three, seed), steps(&four, seed)));
     eprintln!("the steps without and with the fourth server: {found:?}");
     assert!(found.iter().all(|(without, with)| with * 10 >= without * 9));
+}
+
+/// The steps are those after which sums and digits reach a reward of 0.75 with each pool's settings.
+#[test]
+#[ignore = "takes minutes: `make acceptance` runs it"]
+fn a_large_pool_reaches_a_reward_sooner_than_one_server_with_its_start() {
+    let mean_minutes = |pool: Pool, steps: [usize; 2]| {
+        let of_seeds = [1, 2, 3].map(|seed| {
+            let committed_at = pool.throughput(seed).committed_at;
+            steps.map(|step| (committed_at[step - 1] * SCALE).as_secs_f64() / 60.0)
+        });
+        eprintln!("the steps {steps:?} end after {of_seeds:.1?} minutes");
+        [0, 1].map(|task| of_seeds.iter().map(|minutes| minutes[task]).sum::<f64>() / 3.0)
+    };
+    let alone = Pool { friends: 0, volunteers: 0, rank: 16, episodes: 128, duration_s: 23_000, jobs: 1 };
+    let large = Pool { friends: 7, volunteers: 56, rank: 4, episodes: 256, duration_s: 2600, jobs: 1 };
+    let ([sums_alone, digits_alone], [sums, digits]) = (mean_minutes(alone, [41, 21]), mean_minutes(large, [21, 17]));
+    assert!(sums_alone / sums >= 8.5 && digits_alone / digits >= 4.9);
 }
 
 fn check_targets(seed: u64) {

@@ -95,14 +95,14 @@ SCRIPTS = {
 }
 
 
-def write_model(directory, completions, template=TEMPLATE):
+def write_model(directory, completions, template=TEMPLATE, context=2048):
     """A model whose weights are all zero, with one token for each of the completions."""
     tokenizer = json.loads(EMBEDDED["tokenizer.json"])
     texts = ["<|im_start|>", "<|im_end|>", *completions]
     like = tokenizer["added_tokens"][0]
     tokenizer["added_tokens"] = [{**like, "id": id_, "content": text, "special": id_ <= END} for id_, text in enumerate(texts, 256)]
     tokenizer["model"]["vocab"] = {text: id_ for text, id_ in tokenizer["model"]["vocab"].items() if id_ < 256}
-    config = {**json.loads(EMBEDDED["config.json"]), "num_hidden_layers": 1, "max_position_embeddings": 2048}
+    config = {**json.loads(EMBEDDED["config.json"]), "num_hidden_layers": 1, "max_position_embeddings": context}
     assert 256 + len(texts) <= config["vocab_size"]
     (length,) = struct.unpack_from("<Q", EMBEDDED["model.safetensors"])
     tensors = {}

@@ -324,7 +324,8 @@ pub trait SharingTrainer: Send + Sync {
     /// [`StepTrainer::step`] for a batch of which `input` has only the samples that are in no part.
     fn lead(&self, input: StepInput, work: SharedWork) -> oneshot::Receiver<Result<Stepped, ComputeError>>;
 
-    /// Keeps the current adapters as a former version, and loads those of the next version.
+    /// Keeps the current adapters as a former version, and loads those of the next version. A job's first weights have
+    /// none, and a new trainer then keeps its own.
     fn follow(&self, weights: ModelWeights) -> oneshot::Receiver<Result<Ability, ComputeError>>;
 
     /// Computes parts with the adapters that it has loaded last, and returns the sum of their gradients.

@@ -32,7 +32,7 @@ pub trait BlockingTrainer {
     ///
     /// # Errors
     /// When the trainer fails, or the adapters are not those of its job.
-    fn follow(&mut self, adapters: &[u8]) -> Result<Ability, ComputeError>;
+    fn follow(&mut self, adapters: Option<&[u8]>) -> Result<Ability, ComputeError>;
 
     /// [`SharingTrainer::contribute`].
     ///
@@ -158,7 +158,7 @@ impl SharingTrainer for TrainerThread {
     }
 
     fn follow(&self, weights: ModelWeights) -> oneshot::Receiver<Result<Ability, ComputeError>> {
-        self.run(move |trainer| trainer.follow(weights.adapters.as_deref().unwrap_or_default()))
+        self.run(move |trainer| trainer.follow(weights.adapters.as_deref()))
     }
 
     fn contribute(&self, mut work: SharedWork) -> oneshot::Receiver<Result<GradientSum, ComputeError>> {

@@ -17,8 +17,8 @@ pub struct WeightFiles {
     pub files: NamedFiles,
     /// It names `files` alone, so an engine keeps what it has loaded when only `adapters` change.
     pub files_hash: Hash,
-    /// What former jobs have trained on a 4-bit base, which a merge would round away. The next job's adapters start
-    /// from these, and then take their place.
+    /// What former jobs have trained and no job has merged. The next job's adapters start from these, and then take
+    /// their place.
     pub adapters: Option<Arc<[u8]>>,
 }
 

@@ -15,6 +15,7 @@ use crate::rollouts::Rollouts;
 use crate::runtime::spawn;
 use crate::services::Services;
 use crate::{FailedTransfers, TransferError, watch};
+use futures::future::OptionFuture;
 use parking_lot::Mutex;
 use starling_compute::Compute;
 use starling_protocol::codec::encode;
@@ -564,7 +565,7 @@ impl NodeCore {
         let mut hosted = self.hosting.watch();
         let mut members = self.services.membership.watch();
         loop {
-            self.publish_record();
+            let held_back_until = self.publish_record();
             self.welcome();
             self.services.models.ask_if_unheard();
             let quiet = self.services.models.matching(|a| a.quiet);
@@ -581,6 +582,7 @@ impl NodeCore {
                 biased;
                 () = self.shutdown.cancelled() => return,
                 _ = beat.tick() => {}
+                Some(()) = OptionFuture::from(held_back_until.map(sleep_until)) => {}
                 r = hosted.changed() => if r.is_err() { return },
                 r = crowd_changed(&mut members) => if r.is_err() { return },
             }
@@ -632,7 +634,7 @@ impl NodeCore {
         }
     }
 
-    pub(crate) fn publish_record(&self) {
+    pub(crate) fn publish_record(&self) -> Option<Instant> {
         self.services.membership.set_clock((self.services.clock)());
         let record = {
             let mut record = self.record.lock();
@@ -657,7 +659,7 @@ impl NodeCore {
             record.shorten();
             record.clone()
         };
-        self.services.membership.publish_record(record, &*self.signer);
+        self.services.membership.publish_record(record, &*self.signer)
     }
 
     /// The announcement of a model by this member of its group; `None` while the group is being made and has no voters.

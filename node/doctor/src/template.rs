@@ -7,6 +7,7 @@ use starling_daemon::serving::model_files::chat_format;
 use starling_gateway::text::{ChatFormat, FormatError, TemplateProblem};
 use starling_protocol::ModelName;
 use std::path::PathBuf;
+use std::sync::Arc;
 
 const REPLACE: &str = "Put a working `chat_template.jinja` into the model's directory.";
 
@@ -26,7 +27,7 @@ fn unreadable(model: &ModelName) -> Outcome {
     Outcome::NotMeasured(format!("the files of {model} cannot be read; `starling node run` names the cause"))
 }
 
-fn judge(model: &ModelName, format: Result<ChatFormat, FormatError>) -> Vec<Outcome> {
+fn judge(model: &ModelName, format: Result<Arc<ChatFormat>, FormatError>) -> Vec<Outcome> {
     let fails = |effect: &str, cause: String| {
         let what = format!("the chat template of {model} cannot be rendered");
         Outcome::Fault(Finding::new(Fault::TemplateFails, what, effect, REPLACE).saying(cause))
@@ -86,7 +87,7 @@ mod tests {
             config: br#"{"max_position_embeddings": 64, "eos_token_id": 257}"#,
             ..ModelFiles::default()
         });
-        ids(&judge(&ModelName::new("m").unwrap(), format))
+        ids(&judge(&ModelName::new("m").unwrap(), format.map(Arc::new)))
     }
 
     #[test]

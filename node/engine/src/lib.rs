@@ -33,6 +33,7 @@ pub use device::{ComputeDevice, DeviceChoice};
 pub use error::DeviceError;
 pub use gpu::plan::GpuPlan;
 pub use infer::{InferenceEngine, InferenceOptions};
+pub use kernels::is_bf16_faster;
 pub use local::{LocalCompute, SharedBases};
 pub use score::sequence_logprobs;
 pub use train::Trainer;

@@ -34,6 +34,14 @@ const USEFUL_TOKENS: usize = 4096;
 /// Engines that could take turns run side by side only if samples of this length fit.
 const LONG_TOKENS: usize = 16_384;
 
+/// Beside a trainer, the KV cache must hold the completions of a default step in so many rounds.
+const SAMPLING_ROUNDS_MAX: u64 = 3;
+
+/// The tokens for which a job with short samples needs room. Only some prompts of a large set have been measured.
+fn short_sample(spec: &TrainerSpec) -> Option<usize> {
+    spec.sample_tokens_max.map(|tokens| (2 * tokens as usize).max(LEAST_TOKENS)).filter(|tokens| *tokens < LONG_TOKENS)
+}
+
 /// A model on a machine.
 #[derive(Clone, Copy, Debug)]
 pub struct PlanInput<'a> {
@@ -73,7 +81,7 @@ pub enum Sharing {
 }
 
 /// Where the engines run, and with how much memory. vLLM starts before a job is known, so nothing about the sampler
-/// of a lone model depends on its trainer. Sizes are those of one process, and so of one GPU.
+/// of a lone model depends on its trainer, unless that has short samples. Sizes are those of one process, and so of one GPU.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Plan {
     pub sharing: Sharing,
@@ -195,9 +203,28 @@ impl Plan {
             Some(TrainerSpec { lora: None, .. }) if input.shape.is_int4 => {
                 plan.with_trainer(&input, &sizes, &serving, &usual_trainer())
             }
-            Some(trainer) => plan.with_trainer(&input, &sizes, &serving, trainer),
+            Some(trainer) => {
+                let plan = plan.with_trainer(&input, &sizes, &serving, trainer);
+                plan.without_turns(input, &sizes, &serving, trainer).unwrap_or(plan)
+            }
             None => plan,
         })
+    }
+
+    /// Turns copy both models in every step. A job with short samples can do without them, if it gives up some KV cache.
+    fn without_turns(
+        &self,
+        input: PlanInput<'_>,
+        sizes: &Sizes<'_>,
+        serving: &Serving<'_>,
+        spec: &TrainerSpec,
+    ) -> Option<Self> {
+        let tokens = short_sample(spec).filter(|_| self.sharing == Sharing::InTurns && input.cache_bytes.is_none())?;
+        let beside = Arrangement::beside(&input, serving, sizes.sampler());
+        let cache_bytes = beside.room().checked_sub(beside.needs(&input, sizes, spec, tokens))?;
+        let least_bytes = (sizes.default_step_cache() / SAMPLING_ROUNDS_MAX).max(sizes.kv_cache(2 * USEFUL_TOKENS));
+        let plan = Self::without_remedies(PlanInput { cache_bytes: Some(cache_bytes), ..input }).ok()?;
+        (cache_bytes >= least_bytes && plan.sharing == Sharing::SideBySide).then_some(plan)
     }
 
     fn with_trainer(self, input: &PlanInput<'_>, sizes: &Sizes<'_>, serving: &Serving<'_>, spec: &TrainerSpec) -> Self {
@@ -215,7 +242,11 @@ impl Plan {
         let needs = |way: &Arrangement, tokens| way.needs(input, sizes, spec, tokens);
         let has_turns = all.iter().any(|way| way.sharing == Sharing::InTurns);
         let wanted = |way: &Arrangement| {
-            if has_turns && way.sharing == Sharing::SideBySide { LONG_TOKENS } else { USEFUL_TOKENS }
+            if has_turns && way.sharing == Sharing::SideBySide {
+                short_sample(spec).unwrap_or(LONG_TOKENS)
+            } else {
+                USEFUL_TOKENS
+            }
         };
         let useful = all.iter().find(|way| way.room() >= needs(way, wanted(way)));
         let roomiest = || all.iter().max_by_key(|way| i128::from(way.room()) - i128::from(needs(way, 0)));

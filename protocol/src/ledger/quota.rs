@@ -87,7 +87,7 @@ impl Ledger {
 
     /// Notes the versions that the model's servers have now, each as its number of steps.
     pub fn note_served(&mut self, versions: &[u64]) {
-        self.pipeline.note_served(versions, &self.groups);
+        self.pipeline.note_served(versions, &self.groups, self.job.spec.episodes_per_step());
     }
 
     /// Notes how long it took to store and copy the weights of the step that ends `now`.

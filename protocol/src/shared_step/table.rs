@@ -1,5 +1,6 @@
 //! Which server has which part of one step. Each part is in the step's gradient exactly once.
 
+use super::team::LONG_STEP_S;
 use crate::ids::NodeId;
 use crate::planted::{self, Bug};
 use std::collections::BTreeMap;
@@ -132,7 +133,8 @@ impl PartTable {
         let worker = self.workers.get(&server)?;
         let is_leader = server == self.leader;
         // One part shows the speed of a server and of its uplink, and costs little if its sum does not come in time.
-        if !is_leader && !worker.before.is_measured && worker.begun_s.is_some() {
+        // A long step would cost more if it waited for that measurement.
+        if !is_leader && !worker.before.is_measured && worker.begun_s.is_some() && self.whole_step_s() <= LONG_STEP_S {
             return None;
         }
         let others_done_s = self.done_without(server, now_s);
@@ -163,8 +165,7 @@ impl PartTable {
     #[must_use]
     pub fn patience(&self, server: NodeId) -> Duration {
         let Some(worker) = self.workers.get(&server) else { return Duration::ZERO };
-        let whole_step_s = self.workers[&self.leader].seconds_for(self.parts.iter().map(|(shape, _)| shape.cost).sum());
-        let least_s = if worker.before.is_measured { 0.0 } else { whole_step_s };
+        let least_s = if worker.before.is_measured { 0.0 } else { self.whole_step_s() };
         seconds((LATE_FACTOR * worker.seconds_for(worker.cost_under_way)).max(least_s) + GRACE_S)
     }
 
@@ -222,6 +223,10 @@ impl PartTable {
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.parts.iter().all(|(_, state)| *state == PartState::Added)
+    }
+
+    fn whole_step_s(&self) -> f64 {
+        self.workers[&self.leader].seconds_for(self.parts.iter().map(|(shape, _)| shape.cost).sum())
     }
 
     fn open(&self) -> impl Iterator<Item = (usize, PartShape)> {
@@ -351,18 +356,26 @@ mod tests {
     #[test]
     fn an_unmeasured_server_gets_one_part_which_an_idle_leader_takes_back() {
         let server = NodeId([1; 32]);
-        let mut table = PartTable::new([part(8.0); 3], LEADER, pace(1.0, 0.0));
-        table.join(server, Pace { is_measured: false, ..pace(8.0, 0.0) }, ABLE);
+        let mut table = PartTable::new([part(6.0); 3], LEADER, pace(1.0, 0.0));
+        table.join(server, Pace { is_measured: false, ..pace(6.0, 0.0) }, ABLE);
         assert_eq!(table.assign(server, 0.0), Some(0));
         table.note_computed(server, 0, 1.0);
         assert_eq!(table.assign(server, 1.0), None);
         table.close(server);
-        for begun_s in [0.0, 8.0] {
+        for begun_s in [0.0, 6.0] {
             let own = table.assign(LEADER, begun_s).unwrap();
             assert!(!table.is_overdue(server, 1000.0), "the leader is busy");
-            table.note_computed(LEADER, own, begun_s + 8.0);
+            table.note_computed(LEADER, own, begun_s + 6.0);
         }
-        assert_eq!([23.9, 24.1].map(|now_s| table.is_overdue(server, now_s)), [false, true]);
+        assert_eq!([17.9, 18.1].map(|now_s| table.is_overdue(server, now_s)), [false, true]);
+    }
+
+    #[test]
+    fn an_unmeasured_server_gets_several_parts_of_a_long_step() {
+        let server = NodeId([1; 32]);
+        let mut table = PartTable::new([part(8.0); 8], LEADER, pace(1.0, 0.0));
+        table.join(server, Pace { is_measured: false, ..pace(1.0, 0.0) }, ABLE);
+        assert_eq!([0, 1].map(|_| table.assign(server, 0.0)), [Some(0), Some(1)]);
     }
 
     #[test]

@@ -21,6 +21,9 @@ const RECRUIT_IDLE_BELOW: f64 = 0.5;
 const RELEASE_IDLE_ABOVE: f64 = 0.8;
 /// Steps that the leader computes alone in less time are not shared.
 const SHARED_STEP_S_MIN: f64 = 1.0;
+/// A first step that would take longer is shared with every server, before anything is measured. Recruiting them step by
+/// step would take a third of a short job.
+pub(super) const LONG_STEP_S: f64 = 20.0;
 /// The longest pause of a server that keeps failing, in steps.
 const PAUSE_STEPS_MAX: u64 = 64;
 
@@ -109,6 +112,15 @@ impl Team {
     #[must_use]
     pub fn are_steps_short(&self) -> bool {
         !self.recent.is_empty() && self.recent.iter().all(|step| self.own.seconds_for(step.cost) < SHARED_STEP_S_MIN)
+    }
+
+    /// Recruits for a term's first step, of this `cost`, if it is long by the leader's own measurement of its device.
+    pub fn prepare_first_step(&mut self, cost: f64, own_cost_per_s: f64, candidates: &[Candidate]) {
+        let own = Throughput { cost: own_cost_per_s, seconds: 1.0 };
+        if self.steps == 0 && self.members.is_empty() && own.seconds_for(cost) > LONG_STEP_S {
+            self.own = own;
+            (0..CONTRIBUTORS_MAX).for_each(|_| self.recruit(candidates, 0.0));
+        }
     }
 
     /// Takes the measurements of a step. The first step of a term waits for all its episodes and warms the trainer up,
@@ -252,6 +264,16 @@ mod tests {
         assert_eq!(team.no_part(servers[0].server), Some(NoPart::NotNeeded));
         assert_eq!(after(&mut Team::default(), 50, (0.0, 10.0), &candidates(&[1.0; 30])).len(), CONTRIBUTORS_MAX);
         assert_eq!(after(&mut Team::default(), 50, (0.0, 0.9), &servers), [0; 0]);
+    }
+
+    #[test]
+    fn only_a_long_first_step_is_shared_with_every_server() {
+        let contributors = |cost| {
+            let mut team = Team::default();
+            team.prepare_first_step(cost, 100.0, &candidates(&[1.0; 7]));
+            team.contributors().count()
+        };
+        assert_eq!([1000.0, 3000.0].map(contributors), [0, 7]);
     }
 
     #[test]

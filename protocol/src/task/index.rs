@@ -143,7 +143,9 @@ impl<E: Display> TaskIndexer<E> {
         if self.whole.update(chunk).count() > TASK_SET_LEN_BYTES_MAX {
             return Err(TaskSetError::TooLarge);
         }
-        for part in chunk.split_inclusive(|byte| *byte == b'\n') {
+        let mut start = 0;
+        for end in memchr::memchr_iter(b'\n', chunk).map(|at| at + 1).chain([chunk.len()]) {
+            let part = &chunk[std::mem::replace(&mut start, end)..end];
             let rest = part.strip_suffix(b"\n");
             let text = rest.unwrap_or(part);
             self.line_len_bytes += text.len();

@@ -1,7 +1,8 @@
 //! The leader's record of volunteers: who is on trial, accepted or suspended.
 
 use super::{
-    Contribution, Fault, Suspension, TRIAL_TOKENS, TokenCheck, VolunteerState, VolunteerStatus, Volunteers, cumulate,
+    ACCELERATED_TRIAL_ONE_IN, Contribution, Fault, Suspension, TRIAL_TOKENS, TokenCheck, VolunteerState,
+    VolunteerStatus, Volunteers, cumulate,
 };
 use crate::ids::NodeId;
 use crate::time::Timestamp;
@@ -19,8 +20,10 @@ const SUSPENSION: Duration = Duration::from_secs(600);
 const TRIAL_TOKENS_MIN: u64 = 16;
 /// A volunteer gets at most so many times its checked tokens from a client in one step.
 const CREDIT_FACTOR: u64 = 8;
-const ON_TRIAL_MAX: usize = 4;
-const ON_ACCELERATED_TRIAL_MAX: usize = 16;
+const ON_TRIAL_MAX: u64 = 4;
+/// Accelerated trials have a place for each of a step's episodes that they get, within these bounds.
+const ON_ACCELERATED_TRIAL_MIN: u64 = 16;
+const ON_ACCELERATED_TRIAL_MAX: u64 = 64;
 /// After so long a volunteer on trial makes room for those that wait, so that silent ones cannot keep all places.
 const TRIAL_TURN: Duration = Duration::from_secs(120);
 /// Their ids fill half of a gossip message: 256 × 33 bytes.
@@ -34,6 +37,7 @@ pub struct Pool {
     known: BTreeMap<NodeId, Volunteer>,
     /// Whether more servers would make the job faster.
     needs_servers: bool,
+    step_episodes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -130,6 +134,11 @@ impl Pool {
         self.needs_servers = needs_servers;
     }
 
+    /// Sets the number of episodes in a full step.
+    pub fn set_step_episodes(&mut self, episodes: u64) {
+        self.step_episodes = episodes;
+    }
+
     /// A liar wastes the episodes of its trial and returns with a new key, so any suspension ends the acceleration.
     fn accelerates_trials(&self) -> bool {
         self.needs_servers && self.statuses().all(|status| status.suspension.is_none())
@@ -140,7 +149,9 @@ impl Pool {
         for node in serving {
             self.entry(*node, now);
         }
-        let on_trial_max = if self.accelerates_trials() { ON_ACCELERATED_TRIAL_MAX } else { ON_TRIAL_MAX };
+        let accelerated =
+            (self.step_episodes / ACCELERATED_TRIAL_ONE_IN).clamp(ON_ACCELERATED_TRIAL_MIN, ON_ACCELERATED_TRIAL_MAX);
+        let on_trial_max = if self.accelerates_trials() { accelerated } else { ON_TRIAL_MAX };
         let mut queue: Vec<&mut Volunteer> = Vec::new();
         for volunteer in self.known.values_mut() {
             let status = &mut volunteer.status;

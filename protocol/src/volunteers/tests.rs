@@ -139,4 +139,6 @@ fn trials_are_accelerated_while_the_job_needs_servers_and_nobody_is_suspended() 
     assert_eq!(places_and_episodes(&mut pool, 2), (4, 40));
     pool.update(at(602), &nodes(0..30));
     assert_eq!(places_and_episodes(&mut pool, 603), (16, 100));
+    pool.set_step_episodes(100);
+    assert_eq!(places_and_episodes(&mut pool, 604), (25, 100));
 }

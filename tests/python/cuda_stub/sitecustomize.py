@@ -11,6 +11,8 @@ import importlib.machinery
 import json
 import os
 import sys
+import threading
+import time
 
 PATCHES = {}
 COUNTERS = ("launches", "syncs", "uploaded_bytes", "downloaded_bytes")
@@ -27,6 +29,21 @@ def counts(since=None):
 def log(event, **fields):
     with open(os.environ["CUDA_STUB_LOG"], "a") as file:
         print(json.dumps({event: fields}), file=file)
+
+
+def count_moved_bytes():
+    """Keeps all that this process has copied between host and card in a file beside the log."""
+
+    def write():
+        path = f"{os.environ['CUDA_STUB_LOG']}.moved-{os.getpid()}"
+        while True:
+            with open(f"{path}.new", "w") as file:
+                print(counter("uploaded_bytes").value + counter("downloaded_bytes").value, file=file)
+            os.replace(f"{path}.new", f"{path}.bytes")
+            time.sleep(0.1)
+
+    if os.environ.get("CUDA_STUB_COUNTS_MOVES"):
+        threading.Thread(target=write, daemon=True).start()
 
 
 def after_import(name):
@@ -125,11 +142,16 @@ def _(module):
 
 @after_import("vllm.v1.worker.gpu_worker")
 def _(module):
+    @around(module.Worker, "init_device")
+    def _(initialize, *args):
+        count_moved_bytes()
+        return initialize(*args)
+
     @around(module.Worker, "sleep")
     def _(sleep, *args, **kwargs):
         before = counts()
         sleep(*args, **kwargs)
-        log("offloaded", used_bytes=counter("used_bytes").value, **counts(before))
+        log("offloaded", is_vllm=True, used_bytes=counter("used_bytes").value, **counts(before))
 
 
 @after_import("vllm.v1.engine.core")
@@ -177,6 +199,7 @@ def _(module):
     import torch
 
     begun = {}
+    count_moved_bytes()
 
     @around(torch.nn.functional, "scaled_dot_product_attention")
     def _(attend, *args, **kwargs):

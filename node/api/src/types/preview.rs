@@ -30,6 +30,8 @@ pub struct SetPreview {
     /// The set and the split, as in `transcripts.train`.
     pub name: String,
     pub rows: u32,
+    /// Fewer than `rows` if `tokens` is estimated from a sample, as for more than 4,000 tasks.
+    pub measured_rows: u32,
     pub first_rows: Vec<RowPreview>,
     /// The tokens of a row, before the context cuts it off. Null if no row has any.
     pub tokens: Option<Lengths>,

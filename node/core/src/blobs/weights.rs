@@ -7,6 +7,7 @@ use starling_checkpoint::lora::{self, MergePrecision};
 use starling_checkpoint::tensor_files::SINGLE_FILE;
 use starling_compute::{ModelWeights, WeightFiles};
 use starling_protocol::files::{FileBytes, NamedFiles};
+use starling_protocol::lora::LoraSpec;
 use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
 use starling_protocol::{Hash, NodeId};
 use starling_storage::SharedStore;
@@ -163,7 +164,8 @@ impl Blobs {
     }
 
     /// [`Blobs::open_version`] with the adapters merged and the result stored, for the job that follows theirs. Every
-    /// node gets the same bytes. A 4-bit base keeps them as [`WeightFiles::adapters`] instead.
+    /// node gets the same bytes. They become [`WeightFiles::adapters`] instead if the base has 4 bits, or if that job
+    /// trains `continued` adapters of the same shape.
     ///
     /// # Errors
     /// As [`Blobs::fetch`], or [`BlobError::Patch`] if the adapters do not fit.
@@ -171,31 +173,35 @@ impl Blobs {
         &self,
         weights: &Manifest,
         delta: Option<&DeltaManifest>,
+        continued: Option<&LoraSpec>,
         peers: &[NodeId],
     ) -> Result<Arc<WeightFiles>, BlobError> {
         let ModelWeights { base, adapters, .. } = self.open_version(weights, delta, peers).await?;
-        let Some(adapters) = adapters.filter(|_| base.manifest != *weights || base.adapters.is_none()) else {
-            return Ok(base);
-        };
+        let Some(adapters) = adapters else { return Ok(base) };
+        let are_lists = weights.content != Content::Bytes && base.manifest.list().is_some();
+        let is_continued = continued.is_some_and(|own| lora::published_spec(&adapters).is_ok_and(|it| it == *own));
+        if base.is_int4() || are_lists && is_continued {
+            if base.manifest == *weights {
+                return Ok(base);
+            }
+            let beside = Box::pin(self.put_beside(&base.manifest, adapters)).await?;
+            return self.open(&beside, peers).await;
+        }
         let _alone = self.registry.lock(Work::Merge(weights.hash)).await;
         if let Some(merged) = intact(&self.registry.merged, weights.hash) {
             return Ok(merged);
         }
-        let merged = if base.is_int4() {
-            Box::pin(self.put_beside(&base.manifest, adapters)).await?
-        } else {
-            let mut writer = self.writer();
-            let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut writer).map(|()| writer);
-            let writer = blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))?;
-            self.finish(writer).await?
-        };
+        let mut writer = self.writer();
+        let merge = move || lora::merge_files(&base.files, &adapters, PRECISION, &mut writer).map(|()| writer);
+        let writer = blocking(merge).await?.map_err(|e| BlobError::Patch(e.to_string()))?;
+        let merged = self.finish(writer).await?;
         // A single file is named by its log, and is fetched if the merge has not made it.
         let merged = self.open(if weights.content == Content::Bytes { weights } else { &merged }, peers).await?;
         remember(&mut self.registry.merged.lock(), weights.hash, &merged);
         Ok(merged)
     }
 
-    /// Stores `adapters` as those of the 4-bit `base`, which is here, and whose files the result shares.
+    /// Stores `adapters` as those of `base`, which is here, and whose files the result shares.
     ///
     /// # Errors
     /// [`BlobError::Store`].

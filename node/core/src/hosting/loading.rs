@@ -120,7 +120,8 @@ impl Hosting {
     /// it, so that nobody has to send it.
     pub(super) async fn merge(self: Arc<Self>, model: ModelName, state: Arc<ModelState>) -> Option<Arc<WeightFiles>> {
         let (weights, peers) = (state.weights.as_ref()?, self.services.models.sources_of(&model));
-        let made = self.services.blobs.open_merged(weights, state.weights_delta.as_ref(), &peers).await;
+        let continued = state.running_job().and_then(|job| job.spec.continued_adapters());
+        let made = self.services.blobs.open_merged(weights, state.weights_delta.as_ref(), continued, &peers).await;
         made.inspect_err(|e| tracing::warn!(%model, error = %e, "the last job's adapters are not merged")).ok()
     }
 

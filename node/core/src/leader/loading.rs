@@ -96,7 +96,7 @@ pub(super) async fn load_trainer(
     let base = async {
         match if has_adapters { open_first().await? } else { None } {
             Some(first) => Ok(first),
-            None => Ok(blobs.open_merged(manifest, delta, &holders).await?),
+            None => Ok(blobs.open_merged(manifest, delta, job.spec.continued_adapters(), &holders).await?),
         }
     };
     let optimizer_state = async {

@@ -100,6 +100,7 @@ impl Leader {
         let (tokens, logged) = blocking(read).await?.inspect_err(failed).unwrap_or_default();
         // The announcement is newer than the last step, but a lone leader that starts again has none.
         let listed = services.models.get(&self.model).and_then(|announced| announced.volunteers);
+        self.pool.lock().set_step_episodes(job.spec.episodes_per_step());
         self.pool.lock().begin(self.now(), &listed.map_or(logged, |listed| listed.accepted), &tokens);
         self.update_volunteers();
         Ok(())

@@ -266,10 +266,11 @@ impl Membership {
 
     /// Makes `record` this node's: sets its node, raises its sequence above the last one, signs it and publishes it.
     /// Call it on every change and at a slow beat: a record that says nothing new is not published, and one that comes
-    /// too soon after the last is left to the next beat: twice a second for each hundred nodes of the mesh, and in a
-    /// mesh of a hundred every 10 s if only figures changed (versions served, queues, bytes left).
-    pub fn publish_record(&self, record: NodeRecord, signer: &dyn Signer) {
-        self.inner.publish(record, signer);
+    /// too soon after the last is held back: twice a second for each hundred nodes of the mesh, and in a mesh of a
+    /// hundred every 10 s if only figures changed (versions served, queues, bytes left).
+    /// Returns when to call again, if more than figures was held back.
+    pub fn publish_record(&self, record: NodeRecord, signer: &dyn Signer) -> Option<Instant> {
+        self.inner.publish(record, signer)
     }
 
     /// Sets the wall clock; call it at a slow beat. A clock that was wrong at the start keeps a node out of the mesh
@@ -537,7 +538,7 @@ impl Inner {
         authorization.has(record.node) || record.credential.as_ref().is_some_and(admits)
     }
 
-    fn publish(&self, mut record: NodeRecord, signer: &dyn Signer) {
+    fn publish(&self, mut record: NodeRecord, signer: &dyn Signer) -> Option<Instant> {
         let now = Instant::now();
         let signed = {
             let mut swim = self.swim.lock();
@@ -546,12 +547,14 @@ impl Inner {
             if let (Some(own), Some(last)) = (&own, *published) {
                 record.sequence = own.record.sequence;
                 let live = u32::try_from(swim.table.live()).unwrap_or(u32::MAX);
-                let mut interval = RECORD_INTERVAL * live.div_ceil(100);
-                if without_figures(&own.record) == without_figures(&record) {
+                // A lone node reads its own record too, and sends it to nobody.
+                let mut interval = if live == 1 { Duration::ZERO } else { RECORD_INTERVAL * live.div_ceil(100) };
+                let has_only_figures = without_figures(&own.record) == without_figures(&record);
+                if has_only_figures {
                     interval = interval.max((FIGURES_INTERVAL * live).min(FIGURES_INTERVAL_MAX));
                 }
                 if own.record == record || now < last + interval {
-                    return;
+                    return (!has_only_figures).then_some(last + interval);
                 }
             }
             let last = own.map_or(0, |k| k.record.sequence);
@@ -564,11 +567,12 @@ impl Inner {
             debug_assert!(taken, "the own record has a new sequence number");
             self.report_holder_changes(&swim);
             if swim.table.live() == 1 {
-                return; // nobody hears it: see the driver's `on_company`
+                return None; // nobody hears it: see the driver's `on_company`
             }
             signed
         };
         self.transport.0.publish(Topic::Nodes, encode(&Gossip::Node(signed)));
+        None
     }
 }
 

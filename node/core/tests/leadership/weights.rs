@@ -33,7 +33,7 @@ async fn every_node_makes_the_single_file_of_a_former_step_from_its_adapters() {
     for node in [id(2), id(99)] {
         let core = w.core(node);
         assert!(!missing_chunks(&**core.store(), &named).unwrap().is_empty());
-        let made = w.as_node(node, core.blobs().open_merged(&named, delta, &servers(&w))).await.unwrap();
+        let made = w.as_node(node, core.blobs().open_merged(&named, delta, None, &servers(&w))).await.unwrap();
         assert!(made.manifest == named && made.first() == merged["model.safetensors"]);
     }
 }
@@ -51,7 +51,9 @@ fn all_serve_the_newest(w: &World) -> bool {
 async fn adapters_are_merged_only_for_the_job_that_follows_theirs_and_by_every_server() {
     let mut kl = TrainerSpec::default();
     kl.algorithm.kl.coefficient = 0.01;
-    for next in [lora(), kl] {
+    let mut larger = lora();
+    larger.lora.as_mut().unwrap().rank += 1;
+    for (next, is_merged) in [(lora(), false), (larger, true), (kl, true)] {
         let devices = (1..=3).map(real_device).collect();
         let mut w = world_that_trains(lora(), devices, 0, MaintenanceConfig::default()).await;
         let first = state(&w, id(1)).weights.clone().unwrap();
@@ -70,6 +72,8 @@ async fn adapters_are_merged_only_for_the_job_that_follows_theirs_and_by_every_s
         sleep(2 * 3600 * SECOND).await;
         assert!(servers(&w).into_iter().all(|n| stored_files(&w, n) == stored_files(&w, id(1))));
         assert_eq!(stored_files(&w, id(1)).len(), 2);
+        let least_bytes = stored_files(&w, id(1)).into_iter().map(|(_, len_bytes)| len_bytes).min().unwrap();
+        assert_eq!(least_bytes > first.len_bytes / 2, is_merged, "equal adapters are kept beside the base");
         run_group(&w).await;
         let merged = state(&w, id(1)).reference.clone().unwrap().weights;
         assert!(merged != first && servers(&w).into_iter().all(|n| is_held(&**w.core(n).store(), &merged).unwrap()));
@@ -93,7 +97,8 @@ async fn a_single_file_is_upgraded_by_its_first_leader_and_trains_to_the_same_bi
             let now = state(&w, id(1));
             let (weights, delta) = (now.weights.as_ref().unwrap(), now.weights_delta.as_ref());
             assert_eq!((now.layout, weights.layout()), (Layout::Files, Layout::Files));
-            let merged = w.as_node(id(2), w.core(id(2)).blobs().open_merged(weights, delta, &[id(1)])).await.unwrap();
+            let merged =
+                w.as_node(id(2), w.core(id(2)).blobs().open_merged(weights, delta, None, &[id(1)])).await.unwrap();
             last.push(Hash::of(merged.first()));
         }
         assert_eq!(last[0], last[1]);

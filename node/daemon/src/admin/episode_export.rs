@@ -3,6 +3,8 @@
 use super::episode_texts::{has_text, task_rows, without_long_values};
 use crate::error::AdminError;
 use crate::node::Node;
+use parking_lot::Mutex;
+use rayon::prelude::*;
 use starling_api::types::episode_export::{
     EpisodeColumns, EpisodeCursor, EpisodeFilter, EpisodePage, EpisodePageRequest, ExportedEpisode, LeftOut,
 };
@@ -62,7 +64,7 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
     let missing = ids.len() - found.len();
     let evaluations = found.iter().filter(|it| it.rollout.purpose != Purpose::Train).count();
     let tasks = tasks_of(&node, &jobs, &found).await;
-    let export = move |VerifiedRollout { id, mut rollout, .. }, left_out: &mut LeftOut| {
+    let export = move |VerifiedRollout { id, mut rollout, .. }, left_out: &Mutex<LeftOut>| {
         let job = jobs.iter().find(|job| job.job == rollout.job).unwrap_or(&jobs[0]);
         let evaluated = match rollout.purpose {
             Purpose::Eval { phase, .. } => origin.as_ref().map_or(job.step_of(phase), |origin| origin.step),
@@ -82,8 +84,8 @@ pub(super) async fn page(node: Node, request: EpisodePageRequest) -> Result<Epis
         exported(&format, &rollout, columns, &filter, left_out)
     };
     let export_all = move || {
-        let mut left_out = LeftOut::default();
-        (found.into_iter().filter_map(|rollout| export(rollout, &mut left_out)).collect(), left_out)
+        let left_out = Mutex::default();
+        (found.into_par_iter().filter_map(|rollout| export(rollout, &left_out)).collect(), left_out.into_inner())
     };
     let (episodes, left_out) = blocking(export_all).await.map_err(AdminError::failed)?;
     Ok(EpisodePage { episodes, missing, left_out, evaluations, unreachable, next })
@@ -194,12 +196,12 @@ fn exported(
     rollout: &Rollout,
     columns: EpisodeColumns,
     filter: &EpisodeFilter,
-    left_out: &mut LeftOut,
+    left_out: &Mutex<LeftOut>,
 ) -> Option<ExportedEpisode> {
-    let cause = if columns.evaluation && filter.evaluation == Some(false) {
-        &mut left_out.evaluations_left_out
+    if columns.evaluation && filter.evaluation == Some(false) {
+        left_out.lock().evaluations_left_out += 1;
     } else if filter.min_reward.is_some_and(|least| columns.reward.is_none_or(|reward| reward < least)) {
-        &mut left_out.below_min_reward
+        left_out.lock().below_min_reward += 1;
     } else {
         let fits = filter.evaluation.is_none_or(|evaluation| evaluation == columns.evaluation)
             && filter.step.is_none_or(|step| step == columns.step)
@@ -211,8 +213,7 @@ fn exported(
             let rows = starling_gateway::export::rows(format, rollout);
             return Some(ExportedEpisode { columns, conversations, rows });
         }
-        &mut left_out.filtered_out
-    };
-    *cause += 1;
+        left_out.lock().filtered_out += 1;
+    }
     None
 }

@@ -45,7 +45,7 @@ pub(super) const CARD: &str = "README.md";
 type SmallFiles = BTreeMap<String, Vec<u8>>;
 
 /// Gives `files` the chat template that renders tools, and returns their chat format. Blocks.
-pub(super) fn add_tools(files: &mut SmallFiles) -> Option<ChatFormat> {
+pub(super) fn add_tools(files: &mut SmallFiles) -> Option<Arc<ChatFormat>> {
     let warn = |error: &anyhow::Error| {
         tracing::warn!("the export has the model's own chat template, which may render no tools: {error:#}");
     };
@@ -225,7 +225,7 @@ impl Version {
             ))
         })?;
         let weights = self.core.blobs().open(base, &self.core.models().sources_of(&self.model)).await;
-        // Adapters on a 4-bit base hold those of former jobs, so they apply to the base without those.
+        // Adapters that continue those of former jobs apply to the base without those.
         Ok(ModelWeights { adapters: None, ..weights.map_err(AdminError::failed)?.into() })
     }
 

@@ -151,7 +151,7 @@ impl Version {
             point.adapters = self.delta.clone().filter(|_| self.weights.content == Content::Adapted);
         } else if self.delta.is_some() {
             let sources = core.models().sources_of(&self.model);
-            let opened = core.blobs().open_merged(&self.weights, self.delta.as_ref(), &sources).await;
+            let opened = core.blobs().open_merged(&self.weights, self.delta.as_ref(), None, &sources).await;
             merged = Some(opened.map_err(|e| self.unavailable(&e))?);
         }
         let weights = merged.as_ref().map_or(&self.weights, |files| &files.manifest).clone();

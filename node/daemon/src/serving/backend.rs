@@ -86,7 +86,7 @@ impl NodeBackend {
         checked.map(|()| assignments)
     }
 
-    async fn fetch_format(&self, model: &ModelName) -> Result<ChatFormat, BackendError> {
+    async fn fetch_format(&self, model: &ModelName) -> Result<Arc<ChatFormat>, BackendError> {
         if self.core().models().get(model).is_none() && self.core().groups().state(model).is_none() {
             return Err(self.absent(model));
         }
@@ -113,10 +113,14 @@ impl<T> Default for PerModel<T> {
 impl<T> PerModel<T> {
     /// The model's value, made by `make` if there is none yet. Callers that come meanwhile wait for it; if `make`
     /// fails, the next caller tries again, and the model is not remembered.
-    async fn get_or_make<E>(&self, model: &ModelKey, make: impl Future<Output = Result<T, E>>) -> Result<Arc<T>, E> {
+    async fn get_or_make<E>(
+        &self,
+        model: &ModelKey,
+        make: impl Future<Output = Result<Arc<T>, E>>,
+    ) -> Result<Arc<T>, E> {
         let cells = || self.0.lock();
         let cell = cells().entry(model.clone()).or_default().clone();
-        let made = cell.get_or_try_init(|| async { make.await.map(Arc::new) }).await.cloned();
+        let made = cell.get_or_try_init(|| make).await.cloned();
         if made.is_err() {
             let mut cells = cells();
             // Two references, the map's and this call's, mean that no other caller waits for the value.
@@ -292,8 +296,8 @@ mod tests {
         let (slow, fast) = ((ModelName::new("slow").unwrap(), None), (ModelName::new("fast").unwrap(), None));
         let got = tokio::select! {
             biased;
-            _ = formats.get_or_make(&slow, pending::<Result<u32, String>>()) => panic!("it never comes"),
-            got = formats.get_or_make(&fast, ready(Ok::<_, String>(7))) => got,
+            _ = formats.get_or_make(&slow, pending::<Result<Arc<u32>, String>>()) => panic!("it never comes"),
+            got = formats.get_or_make(&fast, ready(Ok::<_, String>(Arc::new(7)))) => got,
         };
         assert_eq!(got, Ok(Arc::new(7)));
         assert_eq!(formats.get_or_make(&fast, ready(Err("made twice".to_owned()))).await, Ok(Arc::new(7)));
@@ -305,6 +309,6 @@ mod tests {
         let model = (ModelName::new("m").unwrap(), None);
         assert_eq!(formats.get_or_make(&model, ready(Err("no"))).await, Err("no"));
         assert!(formats.0.lock().is_empty());
-        assert_eq!(formats.get_or_make(&model, ready(Ok::<_, &str>(1))).await, Ok(Arc::new(1)));
+        assert_eq!(formats.get_or_make(&model, ready(Ok::<_, &str>(Arc::new(1)))).await, Ok(Arc::new(1)));
     }
 }

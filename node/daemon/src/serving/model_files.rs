@@ -1,23 +1,48 @@
 //! The small files of a model, fetched from wherever the mesh has them, and the chat format that they make.
 
+use parking_lot::Mutex;
 use starling_checkpoint::{LlamaConfig, processor};
 use starling_core::NodeCore;
 use starling_gateway::text::{ChatFormat, FormatError, ModelFiles as FormatFiles};
-use starling_protocol::ModelName;
+use starling_protocol::codec::encode;
 use starling_protocol::status::ModelStatus;
 use starling_protocol::wire::{Ask, LeaderReply};
+use starling_protocol::{Hash, ModelName};
 use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+/// The formats in use, by the hash of their files, since parsing a tokenizer takes up to a second. The newest is also
+/// kept while nothing uses it, for the next stage of a submission.
+struct ParsedFormats {
+    all: BTreeMap<Hash, Weak<ChatFormat>>,
+    newest: Option<Arc<ChatFormat>>,
+}
+
+static FORMATS: Mutex<ParsedFormats> = Mutex::new(ParsedFormats { all: BTreeMap::new(), newest: None });
 
 /// The chat format from a model's files.
 ///
 /// # Errors
 /// [`FormatError`] naming the file.
-pub fn chat_format(files: &BTreeMap<String, Vec<u8>>) -> Result<ChatFormat, FormatError> {
+pub fn chat_format(files: &BTreeMap<String, Vec<u8>>) -> Result<Arc<ChatFormat>, FormatError> {
     let files = format_files(files);
     // A key that the file leaves out has the architecture's default, which only the engine knows.
     let completed = LlamaConfig::from_json(files.config).map(|config| config.to_json());
     let config = completed.as_ref().map_or(files.config, String::as_bytes);
-    ChatFormat::apart(crate::serving::template_worker::program(), &FormatFiles { config, ..files })
+    let files = FormatFiles { config, ..files };
+    let FormatFiles { tokenizer, tokenizer_config, chat_template, config, generation_config, image_token } = files;
+    let hashes =
+        [Some(tokenizer), tokenizer_config, chat_template, Some(config), generation_config].map(|it| it.map(Hash::of));
+    let key = Hash::of(&encode(&(hashes, image_token)));
+    if let Some(format) = FORMATS.lock().all.get(&key).and_then(Weak::upgrade) {
+        return Ok(format);
+    }
+    let format = Arc::new(ChatFormat::apart(crate::serving::template_worker::program(), &files)?);
+    let mut formats = FORMATS.lock();
+    formats.newest.replace(format.clone());
+    formats.all.retain(|_, format| format.strong_count() > 0);
+    formats.all.insert(key, Arc::downgrade(&format));
+    Ok(format)
 }
 
 fn format_files(files: &BTreeMap<String, Vec<u8>>) -> FormatFiles<'_> {
@@ -37,7 +62,7 @@ fn format_files(files: &BTreeMap<String, Vec<u8>>) -> FormatFiles<'_> {
 ///
 /// # Errors
 /// When the files make no chat format; they are unchanged then.
-pub(crate) fn add_tools_to_template(files: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<ChatFormat> {
+pub(crate) fn add_tools_to_template(files: &mut BTreeMap<String, Vec<u8>>) -> anyhow::Result<Arc<ChatFormat>> {
     let format = chat_format(files)?;
     let Some(template) = format.template_with_tools(&format_files(files))? else { return Ok(format) };
     // llama.cpp prefers the template in this file, and transformers the other one.

@@ -3,10 +3,14 @@
 use crate::config::torch;
 use crate::error::AdminError;
 use crate::node::Node;
+use starling_api::units::show_bytes;
 use starling_checkpoint::{LlamaConfig, ModelShape};
 use starling_protocol::ModelName;
-use starling_protocol::job::JobSpec;
-use starling_protocol::record::NodeRecord;
+use starling_protocol::job::{JobSpec, WeightDtype};
+use starling_protocol::record::{NodeRecord, Role};
+
+/// For smaller models, bf16 would save little.
+const LARGE_PARAMETERS: u64 = 50_000_000;
 
 pub(super) enum Architecture {
     /// Every engine knows it.
@@ -33,6 +37,24 @@ impl Architecture {
     /// Whether some layers have no softmax attention, and so lack the names of Llama's projections.
     pub(super) fn is_hybrid(&self) -> bool {
         matches!(self, Self::External(shape) if shape.is_hybrid)
+    }
+
+    /// What a new job in f32 would gain by bf16, if that is much.
+    pub(super) fn advice_on_precision(&self, node: &Node, spec: &JobSpec) -> Option<String> {
+        let is_new_in_f32 = spec.steps > 0 && spec.resumes.is_none() && spec.trainer.dtype == WeightDtype::F32;
+        if !is_new_in_f32 || self.parameters() < LARGE_PARAMETERS {
+            return None;
+        }
+        let of_disk = spec.trainer.lora.is_none().then(|| {
+            format!("halve the {} of weights that each step writes to the disk", show_bytes(4 * self.parameters()))
+        });
+        let core = &node.core;
+        let is_builtin = matches!(self, Self::Builtin(_)) && !core.hosting().capabilities().has_sampler_mismatch;
+        let is_faster =
+            is_builtin && core.has(Role::Server) && core.device().is_cpu() && starling_engine::is_bf16_faster();
+        let gains: Vec<_> =
+            of_disk.into_iter().chain(is_faster.then(|| "make the steps faster on this CPU".into())).collect();
+        (!gains.is_empty()).then(|| format!("`trainer.dtype = \"bf16\"` would {}", gains.join(", and ")))
     }
 
     pub(super) fn warnings(&self, node: &Node, spec: &JobSpec) -> Vec<String> {

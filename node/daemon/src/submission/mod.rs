@@ -44,6 +44,7 @@ use starling_protocol::run::Start;
 use starling_protocol::{JobId, ModelName};
 use start::ModelChoice;
 use std::time::Duration;
+use task_sets::Indexes;
 
 /// Number of attempts at a request that needs the leader, with a pause in between: a new group elects its leader first,
 /// which takes an election timeout or two.
@@ -169,9 +170,10 @@ async fn submit(node: &Node, mut s: Submission, job: Option<JobId>) -> Result<Su
         Plan::New(_) if s.evaluation.as_ref().is_none_or(brings_sets) => false,
         Plan::New(_) => task_sets::fetch(core, &s.spec.model, &s.spec).await.map(|()| true)?,
     };
+    let mut read = Indexes::new();
     if !inherits_sets {
-        let rows::Tokenized { submission, warnings, notes } = rows::prepare(node, s).await?;
-        s = submission;
+        let rows::Tokenized { submission, warnings, notes, indexes } = rows::prepare(node, s).await?;
+        (s, read) = (submission, indexes);
         remarks.warnings.splice(..0, warnings);
         remarks.notes.extend(notes);
     }
@@ -179,7 +181,7 @@ async fn submit(node: &Node, mut s: Submission, job: Option<JobId>) -> Result<Su
         Plan::New(choice) => Box::pin(choice.fill_in(node, &mut s, &mut remarks)).await?,
         Plan::Resume(_) => false,
     };
-    Box::pin(fill_in_settings(node, &mut s, &mut remarks)).await?;
+    Box::pin(fill_in_settings(node, &mut s, read, &mut remarks)).await?;
     Box::pin(start::choose_teacher(node, &mut s, &mut remarks)).await?;
 
     // Two scripts must not both find a model idle.
@@ -202,14 +204,21 @@ async fn submit(node: &Node, mut s: Submission, job: Option<JobId>) -> Result<Su
 }
 
 /// Fills in what the job has left to the node. Its model exists, and its sets are in this node's store as they will train.
-async fn fill_in_settings(node: &Node, s: &mut Submission, remarks: &mut Remarks) -> Result<(), AdminError> {
-    let (core, Remarks { notes, warnings }) = (&node.core, remarks);
+async fn fill_in_settings(
+    node: &Node,
+    s: &mut Submission,
+    mut read: Indexes,
+    remarks: &mut Remarks,
+) -> Result<(), AdminError> {
+    let core = &node.core;
     let (model, start) = (s.spec.model.clone(), start::first_spec(s).start.clone());
     if let Some(stage) = &mut s.warm_start {
         let chosen = (stage.chooses_learning_rate, s.chooses_lora_targets);
-        prepare(node, &mut stage.spec, start.as_deref(), chosen, warnings).await?;
+        prepare(node, &mut stage.spec, start.as_deref(), chosen, &mut read, remarks).await?;
     }
-    prepare(node, &mut s.spec, start.as_deref(), (s.chooses_learning_rate, s.chooses_lora_targets), warnings).await?;
+    let chosen = (s.chooses_learning_rate, s.chooses_lora_targets);
+    prepare(node, &mut s.spec, start.as_deref(), chosen, &mut read, remarks).await?;
+    let Remarks { notes, warnings } = remarks;
     if !s.spec.evaluate.is_some() && s.spec.tasks.iter().any(|set| set.heldout.is_some()) {
         warnings.push("heldout: these tasks are not used, as `evaluate` asks for no evaluation".into());
     }
@@ -294,12 +303,13 @@ async fn prepare(
     spec: &mut JobSpec,
     start: Option<&Start>,
     (chooses_learning_rate, chooses_lora_targets): (bool, bool),
-    warnings: &mut Vec<String>,
+    read: &mut Indexes,
+    Remarks { notes, warnings }: &mut Remarks,
 ) -> Result<(), AdminError> {
     let (core, model) = (&node.core, spec.model.clone());
     warnings.extend(spec.trainer.algorithm.loss_formula().and_then(LossFormula::warning));
     warnings.extend(spec.advantage_formulas().filter_map(|(_, formula)| formula.warning()));
-    let manifests = task_sets::take(core, spec).await?;
+    let manifests = task_sets::take(core, spec, read).await?;
     if let Some(first) = manifests.first() {
         core.place_on_second(&model, first.hash, manifests.clone()).await.map_err(AdminError::failed)?;
     }
@@ -323,6 +333,7 @@ async fn prepare(
     if let (Some(lora), true, Architecture::Builtin(_)) = (&mut spec.trainer.lora, is_all_linear, &architecture) {
         lora.targets = LoraTarget::ALL.to_vec();
     }
+    notes.extend(architecture.advice_on_precision(node, spec).filter(|advice| !notes.contains(advice)));
     for warning in architecture.warnings(node, spec) {
         if !warnings.contains(&warning) {
             warnings.push(warning);

@@ -3,6 +3,7 @@
 
 use super::job_models::JobModel;
 use super::requests;
+use super::task_sets::Indexes;
 use super::tokenizer::{Rows, SetTokenizer};
 use crate::error::AdminError;
 use crate::node::Node;
@@ -17,6 +18,7 @@ use starling_protocol::task::TaskIndexer;
 use starling_protocol::transcript::TokenSequence;
 use starling_storage::Durability;
 use starling_storage::blobs::put_blob;
+use std::collections::BTreeMap;
 use std::time::Duration;
 
 const PREVIEWED_MAX: usize = 1000;
@@ -30,6 +32,8 @@ pub(super) struct Tokenized {
     pub(super) submission: Submission,
     pub(super) warnings: Vec<String>,
     pub(super) notes: Vec<String>,
+    /// Those of the sets that were read, by the sets' hashes.
+    pub(super) indexes: Indexes,
 }
 
 /// Stores the job's sets, tokenizes its transcripts, and checks its prompts if it asks for that.
@@ -38,18 +42,27 @@ pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized,
     let (mut warnings, mut unlike_trl, checks_prompts) = (Vec::new(), Vec::new(), s.check_prompts);
     if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts {
         let warnings = check_template(node, &s).await?;
-        return Ok(Tokenized { submission: s, warnings, notes: Vec::new() });
+        return Ok(Tokenized { submission: s, warnings, notes: Vec::new(), indexes: Indexes::new() });
     }
     let (files, node) = (JobModel::trained(&s).small_files(node).await?, node.clone());
     let work = move || {
         let tokenizer = SetTokenizer::new(node, &files, requests::defaults(&s.spec))?;
         warnings.extend(check_format(&tokenizer.format, &s.spec)?);
+        let (mut indexes, mut longest) = (Indexes::new(), BTreeMap::new());
         for (name, file, is_supervised) in
             files_of(&mut s).filter(|(.., is_supervised)| *is_supervised || checks_prompts)
         {
             let mut found = match is_supervised {
                 true => store_tokens(&tokenizer, &name, file)?,
-                false => tokenizer.run((&name, file), Rows::SomePrompts, |_| Ok(()))?,
+                false => {
+                    let longest = longest.entry(file.hash).or_insert(0);
+                    let (found, index) = tokenizer.run((&name, file), Rows::Prompts, |row| {
+                        *longest = row.sequences.iter().map(|it| it.tokens.len()).fold(*longest, usize::max);
+                        Ok(())
+                    })?;
+                    indexes.insert(file.hash, index);
+                    found
+                }
             };
             if is_supervised && !found.unused_columns.is_empty() {
                 found.warnings.push(format!("the columns {:?} are not used", found.unused_columns));
@@ -58,8 +71,12 @@ pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized,
             found.unlike_trl.retain(|difference| !unlike_trl.contains(difference));
             unlike_trl.extend(found.unlike_trl);
         }
+        // Only the model's processor knows the tokens of an image.
+        for set in s.spec.tasks.iter_mut().filter(|_| tokenizer.format.image_token().is_none()) {
+            set.prompt_tokens_max = longest.get(&set.train.hash).and_then(|tokens| u32::try_from(*tokens).ok());
+        }
         let note = (!unlike_trl.is_empty()).then(|| format!("unlike in TRL's SFTTrainer, {}", unlike_trl.join("; ")));
-        Ok(Tokenized { submission: s, warnings, notes: note.into_iter().collect() })
+        Ok(Tokenized { submission: s, warnings, notes: note.into_iter().collect(), indexes })
     };
     blocking(work).await.map_err(AdminError::failed)?
 }
@@ -129,7 +146,7 @@ pub(crate) async fn preview(
     let files = model.small_files(&node).await?;
     let work = move || {
         let mut tokenizer = SetTokenizer::new(node, &files, requests::defaults(&submission.spec))?;
-        tokenizer.tools = tools;
+        (tokenizer.tools, tokenizer.estimates_lengths) = (tools, true);
         let mut of_job = requests::warnings(&tokenizer.format, &submission.spec);
         let tasks = if submission.check_prompts { Rows::Prompts } else { Rows::Tasks };
         let sets = files_of(&mut submission).map(|(name, file, is_supervised)| {
@@ -141,7 +158,7 @@ pub(crate) async fn preview(
                 }
                 Ok(())
             });
-            found.map(|mut found| {
+            found.map(|(mut found, _)| {
                 found.warnings.append(&mut of_job);
                 SetPreview { first_rows, ..found }
             })
@@ -176,7 +193,7 @@ fn store_tokens(tokenizer: &SetTokenizer, name: &str, file: &mut Manifest) -> Re
         indexer.add_chunk(chunk).map_err(|e| AdminError::bad(format!("{name}, as tokens: {e}")))?;
         put_blob(&**tokenizer.node.core.store(), chunk, Durability::Buffered).map_err(AdminError::failed)
     };
-    let found = tokenizer.run((name, file), Rows::Transcripts, |row| {
+    let (found, _) = tokenizer.run((name, file), Rows::Transcripts, |row| {
         serde_json::to_writer(&mut pending, &row).map_err(AdminError::failed)?;
         pending.push(b'\n');
         while pending.len() > CHUNK_LEN_BYTES {

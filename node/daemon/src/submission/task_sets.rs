@@ -8,12 +8,16 @@ use starling_core::NodeCore;
 use starling_core::blobs::BlobError;
 use starling_core::runtime::blocking;
 use starling_core::task_sets::{TaskReadError, TaskReader};
-use starling_protocol::ModelName;
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
+use starling_protocol::task::TaskIndex;
+use starling_protocol::{Hash, ModelName};
 use starling_storage::blobs::put_blob;
 use starling_storage::{Batch, Durability};
 use std::collections::BTreeMap;
+
+/// The indexes of sets that a submission has read already, by the sets' hashes.
+pub(crate) type Indexes = BTreeMap<Hash, TaskIndex>;
 
 /// `POST /tasks/chunks`. The collector deletes a chunk that no job comes to name.
 pub(crate) async fn store_chunk(node: Node, chunk: Bytes) -> Result<StoredChunk, AdminError> {
@@ -27,7 +31,7 @@ pub(crate) async fn store_chunk(node: Node, chunk: Bytes) -> Result<StoredChunk,
 
 /// Checks that every set of `spec` is here and is a task set, and adds the indexes that large sets need.
 /// Returns the manifests of all these, whose chunks are durable.
-pub(crate) async fn take(core: &NodeCore, spec: &mut JobSpec) -> Result<Vec<Manifest>, AdminError> {
+pub(crate) async fn take(core: &NodeCore, spec: &mut JobSpec, read: &mut Indexes) -> Result<Vec<Manifest>, AdminError> {
     let mut checked: Vec<(Manifest, Option<Manifest>)> = Vec::new();
     for (i, set) in spec.tasks.iter_mut().enumerate() {
         let files = [
@@ -39,7 +43,13 @@ pub(crate) async fn take(core: &NodeCore, spec: &mut JobSpec) -> Result<Vec<Mani
             let Some(file) = file else { continue };
             *index = match checked.iter().find(|(known, _)| known == file) {
                 Some((_, index)) => index.clone(),
-                None => check(core, file, &format!("tasks[{i}].{field}")).await?,
+                None => {
+                    let index = match read.remove(&file.hash) {
+                        Some(index) => index,
+                        None => check(core, file, &format!("tasks[{i}].{field}")).await?,
+                    };
+                    store_if_needed(core, file, index).await?
+                }
             };
             checked.push((file.clone(), index.clone()));
         }
@@ -68,9 +78,9 @@ pub(super) async fn fetch(core: &NodeCore, model: &ModelName, spec: &JobSpec) ->
     Ok(())
 }
 
-/// Reads all of `file`, and stores its index if it needs one.
-async fn check(core: &NodeCore, file: &Manifest, field: &str) -> Result<Option<Manifest>, AdminError> {
-    let index = TaskReader::new(core.blobs().clone()).index(file, None, &[]).await.map_err(|error| match error {
+/// Reads all of `file`.
+async fn check(core: &NodeCore, file: &Manifest, field: &str) -> Result<TaskIndex, AdminError> {
+    TaskReader::new(core.blobs().clone()).index(file, None, &[]).await.map_err(|error| match error {
         TaskReadError::Blob(BlobError::Unavailable { .. }) => AdminError::bad(format!(
             "field `files`: the file with hash {} is not among them, and the node lacks some of its chunks",
             file.hash
@@ -79,7 +89,10 @@ async fn check(core: &NodeCore, file: &Manifest, field: &str) -> Result<Option<M
             AdminError::bad(format!("field `{field}`: {error}"))
         }
         TaskReadError::Blob(_) | TaskReadError::Stopped(_) => AdminError::failed(error),
-    })?;
+    })
+}
+
+async fn store_if_needed(core: &NodeCore, file: &Manifest, index: TaskIndex) -> Result<Option<Manifest>, AdminError> {
     if !index.is_needed_for(file) {
         return Ok(None);
     }

@@ -12,10 +12,12 @@ use starling_gateway::supervised::{
 };
 use starling_gateway::text::ChatFormat;
 use starling_protocol::manifest::Manifest;
-use starling_protocol::task::Task;
+use starling_protocol::task::{Task, TaskIndex};
 use starling_protocol::transcript::TokenizedTranscript;
 use starling_protocol::words::{and_time_left, count};
+use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::runtime::Handle;
 
@@ -26,6 +28,8 @@ const FINDINGS_MAX: usize = 32;
 const COLUMNS_MAX: usize = 1000;
 /// A submission checks so many of a set's first prompts, and as many of its longest other rows.
 const PROMPTS_CHECKED: usize = 2000;
+/// A preview also measures so many tasks at even distances, whose lengths stand for those of a large set.
+const PROMPTS_MEASURED: usize = 1000;
 /// Heartbeats go first.
 const NICENESS: i32 = 10;
 
@@ -33,16 +37,17 @@ const NICENESS: i32 = 10;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Rows {
     Transcripts,
-    Prompts,
     /// Tasks, of which a large set has only some tokenized.
-    SomePrompts,
+    Prompts,
     /// Tasks that need no `prompt`, because an agent may read any column.
     Tasks,
 }
 
 pub(super) struct SetTokenizer {
     pub(super) node: Node,
-    pub(super) format: ChatFormat,
+    pub(super) format: Arc<ChatFormat>,
+    /// Whether the lengths of a large set of tasks are estimated.
+    pub(super) estimates_lengths: bool,
     /// The tools that prompts are rendered with.
     pub(super) tools: Vec<serde_json::Value>,
     defaults: RequestDefaults,
@@ -54,7 +59,7 @@ impl SetTokenizer {
         let format = model_files::chat_format(files).map_err(|e| AdminError::bad(format!("model: {e}")))?;
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let pool = starling_machine::threads::pool(cores, NICENESS, "tokenizer").map_err(AdminError::failed)?;
-        Ok(Self { node, format, tools: Vec::new(), defaults, pool })
+        Ok(Self { node, format, estimates_lengths: false, tools: Vec::new(), defaults, pool })
     }
 
     /// Hands each usable row of `file` to `take`, in order. Refuses a set without any.
@@ -63,32 +68,27 @@ impl SetTokenizer {
         (name, file): (&str, &Manifest),
         rows: Rows,
         mut take: impl FnMut(TokenizedTranscript) -> Result<(), AdminError>,
-    ) -> Result<SetPreview, AdminError> {
+    ) -> Result<(SetPreview, TaskIndex), AdminError> {
         let (reader, runtime) = (TaskReader::new(self.node.core.blobs().clone()), Handle::current());
         let index =
             runtime.block_on(reader.index(file, None, &[])).map_err(|e| AdminError::bad(format!("{name}: {e}")))?;
-        let mut tasks: Vec<Task<'_>> = (0..index.len()).filter_map(|row| index.get(row)).collect();
-        if rows == Rows::SomePrompts && tasks.len() > 2 * PROMPTS_CHECKED {
-            tasks[PROMPTS_CHECKED..].sort_by_key(|task| std::cmp::Reverse(task.line.len_bytes));
-            tasks.truncate(2 * PROMPTS_CHECKED);
-            tasks.sort_by_key(|task| task.line.offset);
-        }
+        let tasks = self.chosen(&index, rows);
         let (mut findings, mut batch, mut batch_bytes, since) = (Findings::default(), Vec::new(), 0, Instant::now());
-        let finished = (1..).zip(&tasks).try_for_each(|(done, task)| {
+        let finished = (1..).zip(&tasks).try_for_each(|(done, (task, is_measured))| {
             let line =
                 runtime.block_on(reader.line(&Span::new(file, task.line), Vec::new)).map_err(AdminError::failed)?;
             batch_bytes += line.len();
-            batch.push((task.id, line));
+            batch.push(((task.id, *is_measured), line));
             let (threads, of) = (self.pool.current_num_threads(), tasks.len() as u64);
             if done < of && (batch_bytes < BATCH_BYTES * threads || batch.len() < threads) {
                 return Ok(());
             }
             let results: Vec<_> =
                 self.pool.install(|| batch.par_iter().map(|(_, line)| self.row(rows, line)).collect());
-            for ((id, _), result) in batch.drain(..).zip(results) {
+            for (((id, is_measured), _), result) in batch.drain(..).zip(results) {
                 let kind = if rows == Rows::Transcripts { "transcript" } else { "task" };
                 let (row, tokens) = result.map_err(|e| AdminError::bad(format!("{name}: {kind} {id}: {e}")))?;
-                findings.add(id, &row, tokens);
+                findings.add(id, &row, tokens, is_measured);
                 if !row.sequences.is_empty() {
                     take(TokenizedTranscript { id: id.into(), sequences: row.sequences })?;
                 }
@@ -104,28 +104,42 @@ impl SetTokenizer {
         let summary = findings.summary(name, index.len(), tasks.len());
         let unusable =
             format!("{name}: expected a row that the model can take, got none: {}", summary.warnings.join("; "));
-        if is_usable { Ok(summary) } else { Err(AdminError::bad(unusable)) }
+        if is_usable { Ok((summary, index)) } else { Err(AdminError::bad(unusable)) }
+    }
+
+    /// The rows to tokenize, in order. Each comes with whether its length counts for those of the set.
+    fn chosen<'a>(&self, index: &'a TaskIndex, rows: Rows) -> Vec<(Task<'a>, bool)> {
+        let all = || (0..index.len()).filter_map(|row| index.get(row));
+        if rows == Rows::Transcripts || index.len() as usize <= 2 * PROMPTS_CHECKED {
+            return all().map(|task| (task, true)).collect();
+        }
+        let mut later: Vec<_> = all().skip(PROMPTS_CHECKED).collect();
+        later.select_nth_unstable_by_key(PROMPTS_CHECKED, |task| (Reverse(task.line.len_bytes), task.line.offset));
+        later.truncate(PROMPTS_CHECKED);
+        let checked = all().take(PROMPTS_CHECKED).chain(later).map(|task| (task, false));
+        let measured = all().step_by(index.len() as usize / PROMPTS_MEASURED).filter(|_| self.estimates_lengths);
+        let by_offset = checked.chain(measured.map(|task| (task, true))).map(|it| (it.0.line.offset, it));
+        by_offset.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
     /// The row as far as the model's context has room for it, and its number of tokens before that.
     fn row(&self, rows: Rows, line: &str) -> anyhow::Result<(TokenizedRow, usize)> {
         match rows {
-            Rows::Prompts | Rows::SomePrompts => check_prompt_images(&self.format, line)?,
+            Rows::Prompts => check_prompt_images(&self.format, line)?,
             // An agent may open the files itself, and transcripts have a check of their own.
             Rows::Tasks | Rows::Transcripts => {}
         }
         let mut row = match rows {
             Rows::Transcripts => tokenize_with(&self.format, line, &self.defaults)?,
-            Rows::Prompts | Rows::SomePrompts | Rows::Tasks => {
-                tokenize_prompt(&self.format, line, &self.tools, &self.defaults).unwrap_or_else(|error| match error {
+            Rows::Prompts | Rows::Tasks => tokenize_prompt(&self.format, line, &self.tools, &self.defaults)
+                .unwrap_or_else(|error| match error {
                     TranscriptError::NoPrompt(unused_columns) if rows == Rows::Tasks => {
                         TokenizedRow { unused_columns, ..TokenizedRow::default() }
                     }
                     other => {
                         TokenizedRow { notes: [Note::Skipped(other.to_string())].into(), ..TokenizedRow::default() }
                     }
-                })
-            }
+                }),
         };
         let (tokens, context) = (row.sequences.iter().map(|it| it.tokens.len()).sum(), self.format.context_len());
         if rows != Rows::Transcripts && tokens >= context {
@@ -154,13 +168,17 @@ struct Findings {
     notes: BTreeMap<Note, (String, u64)>,
     unlisted: u64,
     unused_columns: BTreeSet<String>,
+    /// Of the rows that count for the set's lengths.
     tokens: Vec<usize>,
+    measured_rows: u32,
+    /// Of any row.
+    tokens_max: usize,
     /// Of each usable row.
     trained: Vec<usize>,
 }
 
 impl Findings {
-    fn add(&mut self, id: &str, row: &TokenizedRow, tokens: usize) {
+    fn add(&mut self, id: &str, row: &TokenizedRow, tokens: usize, is_measured: bool) {
         for note in &row.notes {
             let is_about_length = matches!(note, Note::PromptTooLong(_) | Note::Truncated(_));
             let first = || (if is_about_length { format!("{id} with {tokens} tokens") } else { id.to_owned() }, 0);
@@ -173,7 +191,9 @@ impl Findings {
         if self.unused_columns.len() < COLUMNS_MAX {
             self.unused_columns.extend(row.unused_columns.iter().cloned());
         }
-        self.tokens.extend((tokens > 0).then_some(tokens));
+        self.tokens.extend((is_measured && tokens > 0).then_some(tokens));
+        self.measured_rows += u32::from(is_measured);
+        self.tokens_max = self.tokens_max.max(tokens);
         if !row.sequences.is_empty() {
             self.trained.push(row.sequences.iter().flat_map(|it| &it.trained).map(|(start, end)| end - start).sum());
         }
@@ -189,11 +209,17 @@ impl Findings {
             }
         }
         warnings.extend((self.unlisted > 0).then(|| format!("and {}", count(self.unlisted, "more finding"))));
+        let of_set = |lengths: Lengths| Lengths {
+            max: self.tokens_max,
+            total: lengths.total * rows as usize / self.measured_rows as usize,
+            ..lengths
+        };
         SetPreview {
             name: name.into(),
             rows,
+            measured_rows: self.measured_rows,
             first_rows: Vec::new(),
-            tokens: Lengths::of(self.tokens),
+            tokens: Lengths::of(self.tokens).map(of_set),
             trained_tokens: Lengths::of(self.trained),
             unused_columns: self.unused_columns.into_iter().collect(),
             warnings,

@@ -29,6 +29,12 @@ pub(crate) enum Arithmetic {
     Bf16(HasBf16),
 }
 
+/// Whether this CPU computes faster in a job with `trainer.dtype = "bf16"`.
+#[must_use]
+pub fn is_bf16_faster() -> bool {
+    !matches!(Arithmetic::of(WeightDtype::Bf16), Arithmetic::F32)
+}
+
 /// Proof that the CPU has AVX-512 BF16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct HasBf16(());

@@ -31,7 +31,7 @@ impl SharedBases {
     ) -> Result<(LlamaConfig, Weights), CheckpointError> {
         let (mut parsed, config_hash) = (self.0.lock(), Hash::of(config_json));
         parsed.retain(|base| base.weights.upgrade().is_some());
-        // Between jobs, a 4-bit base gets other adapters and keeps its files.
+        // Between jobs, a base may get other adapters and keep its files.
         let is_same = |base: &ParsedBase| {
             base.files.as_ptr() == Arc::as_ptr(files)
                 || files.adapters.is_some() && base.files_hash == files.files_hash && base.weights.is_intact()

@@ -25,7 +25,7 @@ impl BlockingTrainer for Trainer {
         Ok(Stepped { adapters: self.published_adapters().map_err(ComputeError::train("adapters"))?, report })
     }
 
-    fn follow(&mut self, adapters: &[u8]) -> Result<Ability, ComputeError> {
+    fn follow(&mut self, adapters: Option<&[u8]>) -> Result<Ability, ComputeError> {
         Trainer::follow(self, adapters).map_err(ComputeError::train("adapters"))
     }
 

@@ -44,7 +44,7 @@ fn following(algorithm: &AlgorithmSpec, versions: &[Vec<u8>]) -> Trainer {
     let mut trainer = trainer(&options(algorithm.clone()), &Device::Cpu.into());
     trainer.set_reference(&crate::testing::varied_weights(&tiny_config(), 3)).unwrap();
     for adapters in versions {
-        trainer.follow(adapters).unwrap();
+        trainer.follow(Some(adapters)).unwrap();
     }
     trainer
 }
@@ -90,6 +90,21 @@ fn algorithms() -> Vec<AlgorithmSpec> {
     let aggregations = [Aggregation::TokenMean, Aggregation::SequenceMean, Preset::DrGrpo.spec(20).aggregation];
     let formulas = aggregations.map(|aggregation| AlgorithmSpec { aggregation, ..formula.clone() });
     Preset::ALL.iter().map(|preset| preset.spec(20)).chain(formulas).collect()
+}
+
+#[test]
+fn a_new_contributor_computes_a_jobs_first_step_without_getting_adapters() {
+    let (algorithm, batch) = (AlgorithmSpec::default(), versions_and_batch().1);
+    let batch: Vec<_> =
+        batch.into_iter().filter(|it| it.checked.is_empty() && it.staleness.iter().all(|age| *age == 0)).collect();
+    let [mut lone, mut contributor, mut leader] = [(); 3].map(|()| following(&algorithm, &[]));
+    let (planned, mut total) = (BatchSize::of(&batch), PartReport::default());
+    assert!(lone.step(&batch).unwrap().grad_norm > 0.0);
+    assert_eq!(contributor.follow(None).unwrap().former_versions, 0);
+    let sum = feed((planned, &[&batch], vec![]), &mut total, |work| contributor.contribute(work, WeightDtype::F32));
+    feed((planned, &[], vec![sum.unwrap()]), &mut total, |work| leader.lead(&[], work)).unwrap();
+    let largest = first_moment(&lone).into_iter().map(f32::abs).fold(0.0, f32::max);
+    assert!(first_moment(&lone).iter().zip(first_moment(&leader)).all(|(a, b)| (a - b).abs() < 1e-4 * largest));
 }
 
 #[test]
@@ -179,7 +194,7 @@ fn a_contributor_without_the_version_that_drew_stale_tokens_takes_no_part_with_t
     let (versions, batch) = versions_and_batch();
     let options = TrainerConfig { former_versions: 0, ..options(AlgorithmSpec::default()) };
     let mut contributor = trainer(&options, &Device::Cpu.into());
-    assert_eq!(contributor.follow(&versions[1]).unwrap().former_versions, 0);
+    assert_eq!(contributor.follow(Some(&versions[1])).unwrap().former_versions, 0);
     let work = (BatchSize::of(&batch), &[&batch[..1]][..], vec![]);
     let outcome = feed(work, &mut PartReport::default(), |work| contributor.contribute(work, WeightDtype::F32));
     assert!(matches!(outcome, Err(TrainError::Sample { field: "staleness", .. })), "{outcome:?}");

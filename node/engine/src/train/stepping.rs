@@ -60,13 +60,15 @@ impl Trainer {
         outcome.map(|report| StepReport { mfu: 0.0, ..report }).inspect_err(|_| self.former.clear())
     }
 
-    /// Keeps the current adapters as a former version, and loads the next ones.
+    /// Keeps the current adapters as a former version, and loads the next ones, if there are any.
     ///
     /// # Errors
     /// As [`Trainer::load_adapters`].
-    pub fn follow(&mut self, adapters: &[u8]) -> Result<Ability, TrainError> {
-        self.keep_weights()?;
-        self.load_adapters(adapters)?;
+    pub fn follow(&mut self, adapters: Option<&[u8]>) -> Result<Ability, TrainError> {
+        if let Some(adapters) = adapters {
+            self.keep_weights()?;
+            self.load_adapters(adapters)?;
+        }
         Ok(shared::ability_of(&Stepping::new(self, None)))
     }
 

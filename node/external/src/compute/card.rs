@@ -68,7 +68,9 @@ impl Booking {
     }
 
     fn fits_into(&self, base: &PlannedBase) -> bool {
-        self.plan.sampler_bytes <= base.plan.serving.sampler_bytes && self.max_lora_rank >= base.max_lora_rank
+        // The files of a new version may have a shorter header.
+        self.plan.sampler_bytes <= base.plan.serving.sampler_bytes + (1 << 20)
+            && self.max_lora_rank >= base.max_lora_rank
     }
 }
 

@@ -161,7 +161,7 @@ impl BlockingTrainer for Trainer {
         })
     }
 
-    fn follow(&mut self, adapters: &[u8]) -> Result<Ability, ComputeError> {
+    fn follow(&mut self, adapters: Option<&[u8]>) -> Result<Ability, ComputeError> {
         self.run(false, |torch| torch.follow(adapters))
     }
 

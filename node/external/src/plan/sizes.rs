@@ -76,9 +76,21 @@ fn process(processes: u64) -> u64 {
     if processes > 1 { PROCESS_BYTES + COLLECTIVES_BYTES } else { PROCESS_BYTES }
 }
 
+/// The parameters in `len_bytes` of weights. Training changes their files and may change their precision, which must not
+/// change the plan, so the configuration counts wherever the length agrees with it in 16 or 32 bits.
+fn parameters(input: &PlanInput<'_>, len_bytes: u64) -> u64 {
+    let ModelShape { parameters, embedding_parameters, is_wrapped, is_int4, .. } = *input.shape;
+    // A file may also have a copy of tied embeddings.
+    let stored = [parameters, parameters.saturating_add(embedding_parameters)];
+    let agrees = |bytes: f64| stored.iter().any(|count| (len_bytes as f64 / bytes / *count as f64 - 1.0).abs() < 0.01);
+    if !is_wrapped && !is_int4 && (agrees(2.0) || agrees(4.0)) {
+        return parameters;
+    }
+    len_bytes.saturating_mul(8) / input.stored_dtype.map_or(16, |dtype| dtype.bitsize() as u64)
+}
+
 impl<'a> Sizes<'a> {
     pub(super) fn new(input: &PlanInput<'a>) -> Self {
-        let stored_bits = input.stored_dtype.map_or(16, |dtype| dtype.bitsize() as u64);
         let value_bytes = match input.dtype {
             WeightDtype::F32 => 4,
             WeightDtype::Bf16 => 2,
@@ -86,7 +98,7 @@ impl<'a> Sizes<'a> {
         let packed_bytes = if input.shape.is_int4 { input.shape.int4_bytes() } else { 0 };
         Self {
             shape: input.shape,
-            parameters: input.weights_len_bytes.saturating_sub(packed_bytes).saturating_mul(8) / stored_bits,
+            parameters: parameters(input, input.weights_len_bytes.saturating_sub(packed_bytes)),
             packed_bytes,
             value_bytes,
             shards: 1,

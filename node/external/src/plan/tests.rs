@@ -104,6 +104,29 @@ fn usual_models_get_the_first_plan_that_fits() {
 }
 
 #[test]
+fn a_job_with_short_samples_takes_no_turns_if_a_smaller_kv_cache_makes_room() {
+    let (small, full, gpus) = (qwen3(1024, 28, 596), TrainerSpec::default(), gpus(&[24]));
+    for (model, trainer, tokens, sharing) in [
+        (qwen3_4b(), lora(), 512, Sharing::SideBySide),
+        (qwen3_4b(), lora(), 8000, Sharing::InTurns),
+        (qwen3_8b(), lora(), 512, Sharing::InTurns),
+        (small, full, 512, Sharing::SideBySide),
+    ] {
+        let trainer = TrainerSpec { sample_tokens_max: Some(tokens), ..trainer };
+        let input = input(&model, &trainer, &gpus, 64);
+        let plan = Plan::new(input).unwrap();
+        assert!(
+            plan.sharing == sharing && plan.longest_sample >= tokens as usize && plan.context_len >= 8192,
+            "{plan}"
+        );
+        let together = BasePlan::together(&[BaseInput { input, trainers: vec![&trainer] }]).unwrap().remove(0);
+        assert_eq!((together.serving.sampler_bytes, &together.trainers[0]), (plan.sampler_bytes, &plan));
+        let beside = if sharing == Sharing::SideBySide { plan.sampler_bytes } else { 0 };
+        assert!(beside + plan.trainer_bytes + plan.activation_bytes <= gpus[0].free_bytes, "{plan}");
+    }
+}
+
+#[test]
 fn no_plan_takes_more_than_is_free_and_the_sampler_does_not_depend_on_the_job() {
     let models = [qwen3(64, 2, 1), qwen3(1024, 28, 596), qwen3_4b(), qwen3_8b()];
     for (model, gib) in models.iter().flat_map(|model| (2..100).map(move |gib| (model, gib))) {
@@ -207,11 +230,23 @@ fn the_processes_of_the_cpu_add_up() {
 #[test]
 fn weights_count_in_the_precision_of_the_computation() {
     let (model, lora) = (qwen3_4b(), lora());
-    let weights = |stored_dtype, dtype| {
-        Plan::new(PlanInput { stored_dtype, dtype, ..input(&model, &lora, &[], 200) }).unwrap().weights_bytes
+    let wrapped = (ModelShape { is_wrapped: true, ..model.0.clone() }, model.1);
+    let weights = |model, stored_dtype, dtype| {
+        Plan::new(PlanInput { stored_dtype, dtype, ..input(model, &lora, &[], 200) }).unwrap().weights_bytes
     };
-    assert_eq!(weights(Some(Dtype::F32), WeightDtype::Bf16), model.1 / 2);
-    assert_eq!(weights(None, WeightDtype::F32), model.1 * 2);
+    assert_eq!(weights(&wrapped, Some(Dtype::F32), WeightDtype::Bf16), model.1 / 2);
+    assert_eq!(weights(&model, None, WeightDtype::F32), model.1 * 2);
+}
+
+#[test]
+fn the_plan_stays_when_a_step_publishes_the_weights_in_other_files_or_in_f32() {
+    let (model, full, gpus) = (qwen3(1024, 28, 596), TrainerSpec::default(), gpus(&[24]));
+    let plan =
+        |weights_len_bytes| Plan::new(PlanInput { weights_len_bytes, ..input(&model, &full, &gpus, 64) }).unwrap();
+    let with_copied_embeddings = model.1 + 2 * model.0.embedding_parameters;
+    for len_bytes in [model.1 - 64, 2 * model.1, with_copied_embeddings] {
+        assert_eq!(plan(len_bytes), plan(model.1));
+    }
 }
 
 #[test]

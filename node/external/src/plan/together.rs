@@ -67,7 +67,9 @@ impl BasePlan {
                     let plan = Plan::without_remedies(PlanInput { trainer: Some(spec), ..only.input });
                     plan.ok().filter(|plan| plan.cannot_train.is_none())
                 });
-                Some(vec![Self { serving: only.alone.clone(), trainers: trained.collect::<Option<_>>()? }])
+                let trainers: Vec<Plan> = trained.collect::<Option<_>>()?;
+                let cache_bytes = trainers.first().unwrap_or(&only.alone).kv_cache_bytes;
+                Some(vec![Self { serving: only.with_cache(cache_bytes)?, trainers }])
             }
             all => layouts(all).iter().find_map(|layout| layout.plan(all)),
         }

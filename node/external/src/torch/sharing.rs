@@ -14,7 +14,8 @@ impl TorchTrainer {
     ///
     /// # Errors
     /// `Checkpoint` if they are not those of this job; `Lost`, `Stopped`.
-    pub fn follow(&mut self, adapters: &[u8]) -> Result<Ability, TrainError> {
+    pub fn follow(&mut self, adapters: Option<&[u8]>) -> Result<Ability, TrainError> {
+        let Some(adapters) = adapters else { return Ok(shared::ability_of(self)) };
         let values = self.adapters.as_ref().map(|layout| layout.read(adapters)).transpose()?.unwrap_or_default();
         self.keep_weights()?;
         self.probe = None;

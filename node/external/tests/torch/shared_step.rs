@@ -53,8 +53,8 @@ fn share_a_step_in_both_roles((config_json, weights): (Vec<u8>, NamedFiles)) {
 
     for torch_leads in [false, true] {
         let adapters = lone.published_adapters().unwrap().unwrap();
-        ours.follow(&adapters).unwrap();
-        theirs.follow(&adapters).unwrap();
+        ours.follow(Some(&adapters)).unwrap();
+        theirs.follow(Some(&adapters)).unwrap();
         let batch = sampled(&mut theirs, batch(2));
         let (planned, (own, part)) = (BatchSize::of(&batch), batch.split_at(3));
         lone.step(&batch).unwrap();

@@ -9,6 +9,8 @@ use std::collections::BTreeSet;
 
 /// Up to so many answers, each is rendered with its whole history at once.
 const SHORT: usize = 3;
+/// The tokens on each side of an answer's start that are tokenized together.
+const BOUNDARY_TOKENS: usize = 4;
 
 /// The sequences in which the `answers` train.
 ///
@@ -20,26 +22,65 @@ pub(super) fn tokenize(
     chat: &Chat<'_>,
     answers: &[TrainedMessage],
 ) -> Result<(Vec<TokenSequence>, BTreeSet<Note>), TranscriptError> {
-    let new =
-        || Turns { format, chat, sequences: Vec::new(), notes: BTreeSet::new(), previous: None, has_thoughts: false };
-    let all = new().conversation(&chat.messages[..answers.last().map_or(0, |last| last.at + 1)]);
-    let whole = format.encode(&format.render_full(&all.messages, &all.context, false)?)?;
-    let is_whole = |turns: &Turns<'_>| matches!(&turns.sequences[..], [only] if whole.starts_with(&only.tokens));
+    let len = answers.last().map_or(0, |last| last.at + 1);
+    let all = conversation(format, chat, &chat.messages[..len]);
+    let text = format.render_full(&all.messages, &all.context, false)?;
+    let new = || Turns {
+        format,
+        chat,
+        rendered: (len, &text),
+        sequences: Vec::new(),
+        notes: BTreeSet::new(),
+        previous: None,
+        has_thoughts: false,
+    };
+    format.check_len(&[&text], format.text_tokens_max())?;
+    let is_whole = |turns: &Turns<'_>| matches!(&turns.sequences[..], [only] if begins(format, &text, only));
     let mut turns = new();
     let mut continues = |answer: &TrainedMessage| turns.add(*answer, true).is_ok() && turns.sequences.len() == 1;
-    if !(answers.len() > SHORT && answers.iter().all(&mut continues) && is_whole(&turns)) {
-        turns = new();
-        answers.iter().try_for_each(|answer| turns.add(*answer, false))?;
+    if answers.len() > SHORT && answers.iter().all(&mut continues) && is_whole(&turns) {
+        return Ok((turns.sequences, turns.notes));
     }
+    turns = new();
+    answers.iter().try_for_each(|answer| turns.add(*answer, false))?;
     if !is_whole(&turns) {
         turns.notes.insert(Note::UnlikeTrl(Difference::TurnByTurn));
     }
     Ok((turns.sequences, turns.notes))
 }
 
+/// Whether the tokens of `text` begin with those of `sequence`, whose prompts and answers were tokenized apart. If it has the
+/// same text, only a token that spans two of these could differ, which saves tokenizing everything again.
+fn begins(format: &ChatFormat, text: &str, sequence: &TokenSequence) -> bool {
+    let tokens = &sequence.tokens;
+    let is_boundary = |at: usize| {
+        if at == 0 || at == tokens.len() || format.special(tokens[at - 1]).is_some() {
+            return true;
+        }
+        let before = format.decode_all(&tokens[at.saturating_sub(BOUNDARY_TOKENS)..at]);
+        let after = format.decode_all(&tokens[at..tokens.len().min(at + BOUNDARY_TOKENS)]);
+        let joined = format.encode(&format!("{before}{after}")).unwrap_or_default();
+        (1..joined.len()).any(|len| format.decode_all(&joined[..len]) == before)
+    };
+    let ends_with_token = tokens.last().is_some_and(|last| format.special(*last).is_some());
+    let mut boundaries = sequence.trained.iter().flat_map(|(start, end)| [*start, *end]);
+    format.is_byte_level()
+        && ends_with_token
+        && text.starts_with(&format.decode_all(tokens))
+        && boundaries.all(is_boundary)
+        || format.encode(text).is_ok_and(|whole| whole.starts_with(tokens))
+}
+
+fn conversation<'a>(format: &ChatFormat, chat: &Chat<'a>, messages: &[Message<'a>]) -> Conversation<'a> {
+    let (tools, variables, thinking) = (chat.tools.clone(), chat.variables.clone(), chat.thinking);
+    Chat { messages: messages.to_vec(), tools, variables, thinking, ..Chat::default() }.conversation(format)
+}
+
 struct Turns<'a> {
     format: &'a ChatFormat,
     chat: &'a Chat<'a>,
+    /// The number of messages up to the last answer, and their text.
+    rendered: (usize, &'a str),
     sequences: Vec<TokenSequence>,
     notes: BTreeSet<Note>,
     /// The position of the answer that was added last.
@@ -48,12 +89,7 @@ struct Turns<'a> {
     has_thoughts: bool,
 }
 
-impl<'a> Turns<'a> {
-    fn conversation(&self, messages: &[Message<'a>]) -> Conversation<'a> {
-        let (tools, variables, thinking) = (self.chat.tools.clone(), self.chat.variables.clone(), self.chat.thinking);
-        Chat { messages: messages.to_vec(), tools, variables, thinking, ..Chat::default() }.conversation(self.format)
-    }
-
+impl Turns<'_> {
     /// Adds an answer with its prompt.
     fn add(
         &mut self,
@@ -63,8 +99,10 @@ impl<'a> Turns<'a> {
         let (format, messages) = (self.format, &self.chat.messages);
         let first_answer = messages.iter().skip(1).position(|m| m.role == Role::Assistant).map_or(0, |at| at + 1);
         let resumed = self.previous.filter(|_| skips_history).unwrap_or(first_answer);
-        let up_to = |end: usize| self.conversation(&[&messages[..first_answer], &messages[resumed..end]].concat());
-        let (before, with_answer) = (up_to(at), up_to(at + 1));
+        let chat = self.chat;
+        let up_to =
+            |end: usize| conversation(format, chat, &[&messages[..first_answer], &messages[resumed..end]].concat());
+        let before = up_to(at);
         let prompt = before.prompt(format.render_full(&before.messages, &before.context, true)?);
         let mut suffix = None;
         if let Some((previous, sequence)) = self.previous.zip(self.sequences.last()) {
@@ -74,8 +112,13 @@ impl<'a> Turns<'a> {
         }
         let suffix = suffix.map(|text| before.prompt(text));
         self.notes.extend(not_rendered(&messages[self.previous.unwrap_or(0)..at], &prompt));
-        let mut answer =
-            self.answer(at, &prompt, &format.render_full(&with_answer.messages, &with_answer.context, false)?)?;
+        let mut answer = match self.rendered {
+            (len, text) if resumed == first_answer && at + 1 == len => self.answer(at, &prompt, text)?,
+            _ => {
+                let with_answer = up_to(at + 1);
+                self.answer(at, &prompt, &format.render_full(&with_answer.messages, &with_answer.context, false)?)?
+            }
+        };
         if is_truncated && answer.len() > 1 {
             answer.pop();
         }

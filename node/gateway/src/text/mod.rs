@@ -199,7 +199,7 @@ impl ChatFormat {
             None => Value::Null,
         };
         let tokenizer = tokenizer::read(files, &tokenizer_config, &config)?;
-        let tokenizer_json = parse_json("tokenizer.json", files.tokenizer)?;
+
         let generation_config = match files.generation_config {
             Some(bytes) => parse_json("generation_config.json", bytes)?,
             None => Value::Null,
@@ -244,7 +244,7 @@ impl ChatFormat {
         stop_ids.extend(token_text("eos_token").and_then(|t| tokenizer.token_to_id(t)));
         let specials = added_tokens(&tokenizer, |token| token.special);
         let tags = added_tokens(&tokenizer, |t| t.special || (t.content.starts_with('<') && t.content.ends_with('>')));
-        let bytes = is_byte_level(&tokenizer_json["decoder"]).then(|| ByteTable::new(&tokenizer));
+        let bytes = is_byte_level(&serde_json::json!(tokenizer.get_decoder())).then(|| ByteTable::new(&tokenizer));
         let named_tokens = special_tokens.clone();
         let mut response = tokenizer_config["response_template"].clone();
         let has_response_template = !response.is_null();
@@ -356,6 +356,11 @@ impl ChatFormat {
             Some(table) => Cow::Borrowed(table.get(id)),
             None => Cow::Owned(self.tokenizer.decode(&[id], false).unwrap_or_default().into_bytes()),
         }
+    }
+
+    /// Whether each token stands for the same bytes wherever it is.
+    pub(crate) fn is_byte_level(&self) -> bool {
+        self.bytes.is_some()
     }
 
     /// Whether `id` is a token of the vocabulary.

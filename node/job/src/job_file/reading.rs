@@ -296,6 +296,7 @@ impl JobFile {
                 dtype: t.dtype,
                 update_kl_target: t.update_kl_target,
                 former_versions: 0,
+                sample_tokens_max: None,
             },
             tasks: Vec::new(),
             evaluate: self.evaluate.spec(),

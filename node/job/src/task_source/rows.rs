@@ -68,7 +68,8 @@ impl<'a, 'b> TaskLines<'a, 'b> {
         let rest = object.trim_start().trim_start_matches('{').trim_start();
         let comma = if rest.starts_with('}') { "" } else { "," };
         // Most files have no such column, and are not parsed again.
-        let row = ["\"ID\"", "\"Id\""].iter().any(|name| rest.contains(name)).then(|| columns(object)).transpose()?;
+        let is_id = |at: usize| matches!(rest.as_bytes()[at + 2..], [b'D' | b'd', b'"', ..]);
+        let row = memchr::memmem::find_iter(rest.as_bytes(), b"\"I").any(is_id).then(|| columns(object)).transpose()?;
         let id = row.into_iter().flatten().find_map(|(name, value)| id_in(&name, &value));
         let task = format!("{{\"id\":{}{comma}{rest}", id.unwrap_or_else(|| self.name()));
         self.add(line, &task)

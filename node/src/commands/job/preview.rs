@@ -74,7 +74,8 @@ fn lines(set: &SetPreview, out: Terminal) -> Vec<String> {
             lines.push(sequence.iter().map(|span| marked(span, out)).collect());
         }
     }
-    lines.push(out.paint(Colour::Soft, "── all rows"));
+    let estimated = (set.measured_rows < set.rows).then(|| format!(", estimated from {} of them", set.measured_rows));
+    lines.push(out.paint(Colour::Soft, &format!("── all rows{}", estimated.unwrap_or_default())));
     for (name, lengths) in [("tokens", set.tokens), ("trained tokens", set.trained_tokens)] {
         let Some(Lengths { min, median, p90, p99, max, total }) = lengths else { continue };
         lines.push(format!("{name}: min {min}, median {median}, p90 {p90}, p99 {p99}, max {max}, total {total}"));

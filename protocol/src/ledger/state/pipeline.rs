@@ -4,8 +4,11 @@
 //! also makes rollouts staler, and gains nothing if either the trainer or the servers are always busy. The depth
 //! therefore rises when the trainer has waited although the servers were partly idle in the last steps, and falls after
 //! several steps without that. The two are often idle in turn, and not at the same time.
+//!
+//! A pool would spend a short job on rising level by level, so the wait for a term's first batch sets the depth at once.
 
 use super::groups::Groups;
+use crate::job::STALENESS_MAX;
 use crate::time::Timestamp;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -96,7 +99,7 @@ impl StepTimes {
 /// The measured times of recent steps, and the depth that follows from them.
 #[derive(Debug, Default)]
 pub(crate) struct Pipeline {
-    /// 0 before the first step.
+    /// 0 until the first batch is nearly complete.
     depth: u32,
     /// Newest first.
     steps: VecDeque<StepTimes>,
@@ -107,6 +110,8 @@ pub(crate) struct Pipeline {
     do_servers_lag: bool,
     /// The number of the model's servers.
     servers: usize,
+    /// The episodes of a full step.
+    step_episodes: u64,
     /// The share of their time that the last batch's episodes spent outside of completions, for example in tools.
     tool_share: f64,
     /// Consecutive steps at this depth that gave no reason to raise it.
@@ -134,7 +139,8 @@ impl Pipeline {
     }
 
     /// Notes the versions that the model's servers have now, each as its number of steps.
-    pub(crate) fn note_served(&mut self, versions: &[u64], groups: &Groups) {
+    pub(crate) fn note_served(&mut self, versions: &[u64], groups: &Groups, step_episodes: u64) {
+        self.step_episodes = step_episodes;
         let needed = groups.values().map(|group| group.oldest_version.steps()).max().unwrap_or(0);
         let lagging = versions.iter().filter(|version| **version < needed).count();
         self.do_servers_lag = 2 * lagging >= versions.len();
@@ -151,6 +157,10 @@ impl Pipeline {
     /// Adds the time since the last call to `activity`. So many `episodes` were running meanwhile.
     pub(crate) fn count_time(&mut self, now: Timestamp, activity: TrainerActivity, episodes: u64) {
         let passed_s = self.counted_until.replace(now).map_or(0.0, |last| now.since(last).as_secs_f64());
+        let is_wait_ending = matches!(activity, TrainerActivity::AwaitingLastEpisodes | TrainerActivity::Training);
+        if is_wait_ending && self.depth <= 1 && self.steps.is_empty() {
+            self.depth = self.first_depth();
+        }
         match activity {
             TrainerActivity::Training => self.current.training += passed_s,
             TrainerActivity::Evaluating => {}
@@ -168,6 +178,19 @@ impl Pipeline {
         }
     }
 
+    /// The depth that would have kept the servers busy while the trainer waited for its first batch.
+    fn first_depth(&self) -> u32 {
+        let load = 1.0 - self.current.servers_idle / self.current.total().max(1e-3);
+        let would_idle = |depth: &u32| f64::from(depth + 1) / 2.0 * load < 1.0 - IDLE_SHARE_MAX;
+        let may_rise = |depth: &u32| self.servers > 1 && self.has_room_above(*depth, self.step_episodes as f64);
+        (1..STALENESS_MAX).find(|depth| !(would_idle(depth) && may_rise(depth))).unwrap_or(STALENESS_MAX)
+    }
+
+    /// Whether the servers' queues would hold the completions of one more step of so many `episodes`.
+    fn has_room_above(&self, depth: u32, episodes: f64) -> bool {
+        f64::from(depth + 2) * episodes * (1.0 - self.tool_share) <= QUEUE_MAX * self.servers.max(1) as f64
+    }
+
     /// Measures the batch of `groups`, whose step is being committed, and chooses the depth anew.
     pub(crate) fn end_step(&mut self, groups: &Groups, staleness_max: u32) {
         let records = groups.in_batch().flat_map(|(_, group)| group.records());
@@ -182,16 +205,22 @@ impl Pipeline {
         if self.steps.len() > 1 {
             self.choose_depth(&step, episodes, staleness_max);
             self.name_bottleneck();
+        } else {
+            self.limit_first_depth(&step);
         }
+    }
+
+    /// Even with every server as a trainer, only so many steps would pass during a wait like the `first` one.
+    fn limit_first_depth(&mut self, first: &StepTimes) {
+        let steps = first.waiting * self.servers as f64 / first.training.max(1e-3);
+        self.depth = (1..self.depth).find(|depth| f64::from(*depth) >= steps).unwrap_or(self.depth);
     }
 
     fn choose_depth(&mut self, step: &StepTimes, episodes: usize, staleness_max: u32) {
         self.busy_steps += 1;
         if step.waiting > WAITING_SHARE_MAX * step.training && self.servers_idle_share() > IDLE_SHARE_MAX {
             let depth = self.depth(staleness_max);
-            let completions_if_raised = f64::from(depth + 2) * episodes as f64 * (1.0 - self.tool_share);
-            let fit_into_queues = completions_if_raised <= QUEUE_MAX * self.servers.max(1) as f64;
-            self.depth = depth + u32::from(fit_into_queues);
+            self.depth = depth + u32::from(self.has_room_above(depth, episodes as f64));
             self.busy_steps = 0;
         } else if self.busy_steps >= BUSY_STEPS_PER_LEVEL * self.depth(staleness_max) {
             self.depth = self.depth(staleness_max).saturating_sub(1);
@@ -239,6 +268,21 @@ mod tests {
             pipeline.depth(4)
         };
         assert_eq!([1, 2, 3].map(depth_with), [1, 3, 4]);
+    }
+
+    #[test]
+    fn the_first_wait_sets_the_depth_of_an_idle_pool_unless_its_trainer_is_the_limit() {
+        let depths = |servers, episodes, training_s: u64| {
+            let mut pipeline = Pipeline { servers, step_episodes: 128, ..Pipeline::default() };
+            pipeline.count_time(Timestamp(0), TrainerActivity::AwaitingEpisodes, episodes);
+            pipeline.count_time(Timestamp(10_000), TrainerActivity::AwaitingEpisodes, episodes);
+            pipeline.count_time(Timestamp(10_000 + 1000 * training_s), TrainerActivity::Training, 0);
+            let while_training = pipeline.depth(4);
+            pipeline.limit_first_depth(&{ pipeline.current });
+            (while_training, pipeline.depth(4))
+        };
+        assert_eq!([depths(8, 64, 10), depths(8, 128, 10), depths(8, 256, 10)], [(4, 4), (3, 3), (1, 1)]);
+        assert_eq!([depths(1, 8, 10), depths(8, 64, 100)], [(1, 1), (4, 1)]);
     }
 
     #[test]

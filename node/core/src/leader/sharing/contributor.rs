@@ -218,7 +218,7 @@ impl Contributor<'_> {
         let blobs = services.blobs.among(services.models.adapter_swarm_of(&leader.model));
         for (age, version) in versions.iter().enumerate().take(missing.unwrap_or(usize::MAX)).rev() {
             let sources = services.models.sources_of(&leader.model);
-            let weights = match blobs.open_version(&version.weights, version.delta.as_ref(), &sources).await {
+            let mut weights = match blobs.open_version(&version.weights, version.delta.as_ref(), &sources).await {
                 Ok(weights) => weights,
                 // Stores keep only the newest few versions. Parts that need older ones go to other servers.
                 Err(_) if age > 0 => {
@@ -227,6 +227,10 @@ impl Contributor<'_> {
                 }
                 Err(why) => return Err(PartsFailure::passing(why)),
             };
+            if version.is_start {
+                // Only a new trainer has the first adapters.
+                (self.trainer, weights.adapters) = (None, None);
+            }
             if self.trainer.is_none() {
                 let state = services.groups.state(&leader.model).map(|state| state.get()).unwrap_or_default();
                 let job = state.running_job().ok_or_else(|| PartsFailure::passing("the job has ended"))?;

@@ -36,6 +36,8 @@ pub struct VersionWeights {
     pub version: PolicyVersion,
     pub weights: Manifest,
     pub delta: Option<DeltaManifest>,
+    /// Whether the job begins on these weights. Every trainer derives the same first adapters from the job's seed.
+    pub is_start: bool,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]

@@ -7,6 +7,7 @@ mod step;
 pub(super) use contributor::Contributing;
 
 use super::Leader;
+use super::loading::LoadedTrainer;
 use super::publish::Published;
 use crate::runtime::spawn;
 use messages::VersionWeights;
@@ -14,7 +15,7 @@ use parking_lot::Mutex;
 use starling_compute::train::batch::BatchSize;
 use starling_compute::train::parts::{cost_of, cut};
 use starling_compute::train::shared::SharedWork;
-use starling_compute::{ComputeError, StepInput, StepTrainer, Stepped};
+use starling_compute::{ComputeError, StepInput, Stepped};
 use starling_protocol::control::{JobState, StepMetrics};
 use starling_protocol::ledger::TrainingBatch;
 use starling_protocol::planted::{self, Bug};
@@ -56,15 +57,19 @@ impl Sharing {
         Self { leader, term, job, team, versions, unshared: None, failures, cost: 0.0, progress: None }
     }
 
-    /// Begins a step: with the contributors if there are any and it `may_share`, and otherwise on `trainer` alone.
+    /// Begins a step: with the contributors if there are any and it `may_share`, and otherwise on the `loaded` trainer alone.
     pub(super) fn begin(
         &mut self,
-        trainer: &dyn StepTrainer,
+        (loaded, version): (&LoadedTrainer, PolicyVersion),
         input: StepInput,
         may_share: bool,
     ) -> oneshot::Receiver<Result<Stepped, ComputeError>> {
+        let trainer = &*loaded.trainer;
         self.cost = cost_of(&input.samples);
         self.progress = None;
+        if self.versions.is_empty() && self.job.begins_afresh() {
+            self.prepare_first_step(loaded, version);
+        }
         let contributors: Vec<_> = self.team.contributors().collect();
         let planned = BatchSize::of(&input.samples);
         let is_shared = may_share && self.unshared.is_none() && planned.tokens > 0 && !contributors.is_empty();
@@ -102,6 +107,14 @@ impl Sharing {
             }
         }));
         done
+    }
+
+    fn prepare_first_step(&mut self, loaded: &LoadedTrainer, version: PolicyVersion) {
+        let Some(base) = &loaded.base else { return };
+        self.versions.push(VersionWeights { version, weights: base.manifest.clone(), delta: None, is_start: true });
+        if let Some(speed) = self.own_tokens_per_s() {
+            self.team.prepare_first_step(self.cost, speed.into(), &self.candidates());
+        }
     }
 
     /// Adds each server's share of the step that has just been trained to its metrics.
@@ -149,7 +162,7 @@ impl Sharing {
     /// not finite is blamed only here, since the leader has now computed them without a fault.
     pub(super) fn note_committed(&mut self, version: PolicyVersion, published: &Published, times: CommitTimes) {
         let Published { weights, delta, .. } = published.clone();
-        self.versions.insert(0, VersionWeights { version, weights, delta });
+        self.versions.insert(0, VersionWeights { version, weights, delta, is_start: false });
         self.versions.truncate(self.job.spec.trainer_spec().former_versions as usize + 1);
         let alone = Throughput { cost: self.cost, seconds: times.trained.as_secs_f64() };
         let progress = self.progress.take().map(|progress| std::mem::take(&mut *progress.lock()));
@@ -171,10 +184,8 @@ impl Sharing {
             servers_idle_share: self.leader.with_ledger(|ledger| ledger.servers_idle_share()).unwrap_or_default(),
         };
         self.team.note_step(step, &outcomes);
-        let obstacle = self.obstacle();
-        let able = self.other_servers().into_iter().filter_map(|(_, able)| able.ok());
-        self.team.adjust(&able.filter(|_| obstacle.is_none()).collect::<Vec<_>>());
-        self.unshared = obstacle.or(self.team.are_steps_short().then_some(Unshared::ShortSteps));
+        self.team.adjust(&self.candidates());
+        self.unshared = self.obstacle().or(self.team.are_steps_short().then_some(Unshared::ShortSteps));
         self.failures.retain(|server, _| matches!(self.team.no_part(*server), Some(NoPart::Failed | NoPart::WrongSum)));
     }
 
@@ -197,13 +208,26 @@ impl Sharing {
         }
     }
 
+    fn candidates(&self) -> Vec<Candidate> {
+        let able = self.other_servers().into_iter().filter_map(|(_, able)| able.ok());
+        if self.obstacle().is_none() { able.collect() } else { Vec::new() }
+    }
+
+    fn fitness(&self, record: &NodeRecord) -> Option<Fitness> {
+        Some(record.models.iter().find(|hosted| hosted.model == self.leader.model)?.fitness)
+    }
+
+    fn own_tokens_per_s(&self) -> Option<u32> {
+        let services = &self.leader.context.services;
+        services.membership.of_record(services.node(), |record| self.fitness(record))??.tokens_per_s()
+    }
+
     /// The other invited servers of the model, each as a candidate or with the reason why it is none.
     fn other_servers(&self) -> Vec<(NodeId, Result<Candidate, NoPart>)> {
         let (services, model) = (&self.leader.context.services, &self.leader.model);
-        let fitness = |record: &NodeRecord| Some(record.models.iter().find(|hosted| hosted.model == *model)?.fitness);
-        let own = services.membership.of_record(services.node(), fitness).flatten().and_then(Fitness::tokens_per_s);
+        let own = self.own_tokens_per_s();
         let mut servers = services.invited.of_holders(|record| {
-            let (server, fitness) = (record.node, fitness(record)?);
+            let (server, fitness) = (record.node, self.fitness(record)?);
             let relative_speed =
                 fitness.tokens_per_s().zip(own).map_or(1.0, |(its, own)| f64::from(its) / f64::from(own));
             let able = match fitness {

@@ -14,7 +14,7 @@ use crate::leader::{BEAT, words};
 use starling_compute::{Saved, StepReport, Stepped};
 use starling_protocol::NodeId;
 use starling_protocol::control::{Applied, ControlEntry, StepCommitted, StepMetrics};
-use starling_protocol::manifest::{Content, DeltaManifest, Manifest};
+use starling_protocol::manifest::{DeltaManifest, Manifest};
 use starling_protocol::planted::{self, Bug};
 use starling_protocol::shared_step::StepShares;
 use starling_protocol::step::{EqualRewardsCause, UnusedEpisodes};
@@ -60,7 +60,9 @@ impl JobRun<'_> {
         let before = model_state().ok_or(TermError::GroupClosed)?;
         let published = self.publish(stepped.adapters, stepped.report.changed).await?;
         let base = self.trainer.as_ref().and_then(|loaded| loaded.base.as_ref());
-        let new_base = base.filter(|_| self.base_is_new).map(|base| base.manifest.clone());
+        let is_unlogged = |base: &Manifest| before.weights.as_ref() != Some(base);
+        let is_first = self.published.is_none() && self.job.begins_afresh();
+        let new_base = base.map(|it| it.manifest.clone()).filter(|it| self.base_is_new || is_first && is_unlogged(it));
         let (first, shortcut) = published.needed();
         let needed: Vec<_> = std::iter::once(first).chain(new_base.clone()).collect();
         context.services.blobs.prefer(needed.iter().chain(shortcut.as_ref().map(|d| &d.patch)));
@@ -98,7 +100,7 @@ impl JobRun<'_> {
             outcomes: t.batch.outcomes.clone(),
             at: (context.services.clock)(),
             metrics,
-            merged: new_base.filter(|_| before.weights.as_ref().is_some_and(|w| w.content == Content::Adapted)),
+            merged: new_base.filter(is_unlogged),
         };
         if stepped.report.changed {
             self.leader.note_cost(&step);

@@ -651,7 +651,7 @@ impl<'a> JobRun<'a> {
         attempt: Attempt,
         (collect_ms, since): (u64, Instant),
     ) {
-        let Some(LoadedTrainer { trainer, .. }) = &self.trainer else { return };
+        let Some(loaded) = &self.trainer else { return };
         let spec = &self.job.spec;
         let volunteers = self.leader.unproven(spec.strangers, &batch);
         let samples = match (attempt, prepared.as_ref().and_then(|it| it.samples.as_ref())) {
@@ -677,7 +677,7 @@ impl<'a> JobRun<'a> {
             learning_rate: self.rate.learning_rate(spec, self.done_steps()),
             measured_episodes: self.rate.measured_episodes(spec),
         };
-        let done = self.sharing.begin(&**trainer, input, attempt == Attempt::First);
+        let done = self.sharing.begin((loaded, batch.version), input, attempt == Attempt::First);
         let device = Some(self.leader.context.hosting.begin_training());
         self.training = Some(Training { batch, prepared, volunteers, attempt, done, device, collect_ms, since });
     }
