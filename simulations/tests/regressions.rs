@@ -69,3 +69,10 @@ fn a_client_whose_disk_has_failed_ends_an_episode() {
     let settings = "fault = [{ kind = 'disk_fails', nodes = 'clients', at_s = 10, for_s = 20 }]";
     holds_in(3, settings, |at, event| (10..30).contains(&at) && matches!(event, Event::Acknowledged { .. }));
 }
+
+#[test]
+fn a_gateways_clock_is_set_back_while_ratings_settle() {
+    let settings = "job = { ratings = true, staleness_max = 8 }\n\
+        fault = [{ kind = 'clock_jump', nodes = 'clients', at_s = 20, by_s = -3600 }]";
+    holds_in(3, settings, |at, event| at > 25 && matches!(event, Event::Sealed { .. }));
+}

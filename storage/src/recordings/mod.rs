@@ -50,6 +50,8 @@ pub struct Recordings {
     table: Table,
     /// The quota of each application.
     share_bytes: u64,
+    /// No call that waits was answered or rated after this time.
+    latest: Timestamp,
 }
 
 #[expect(clippy::missing_errors_doc, reason = "the type's comment says it for all")]
@@ -57,12 +59,12 @@ impl Recordings {
     /// The recordings of a gateway that has never made any.
     #[must_use]
     pub fn none() -> Self {
-        Self { table: Table::empty(Arc::new(MemoryStore::new())), share_bytes: u64::MAX }
+        Self { table: Table::empty(Arc::new(MemoryStore::new())), share_bytes: u64::MAX, latest: EVER }
     }
 
     /// The recordings in `store`, in which each application has `share_bytes`.
     pub fn open(store: SharedStore, share_bytes: u64) -> Result<Self, StoreError> {
-        Ok(Self { table: Table::open(store)?, share_bytes })
+        Ok(Self { table: Table::open(store)?, share_bytes, latest: EVER })
     }
 
     /// The store, for syncs and reclaims, which need not hold up other calls.
@@ -76,6 +78,7 @@ impl Recordings {
         let Recording { id, application, users, settings, version, tokens } = recording;
         let (body, answered) = (encode(&tokens), tokens.ended);
         let body_len_bytes = body.len() as u64;
+        self.latest = self.latest.max(answered);
         let row = Row {
             id,
             application,
@@ -172,6 +175,7 @@ impl Recordings {
         applies: bool,
         now: Timestamp,
     ) -> Result<Result<(), RatingError>, StoreError> {
+        self.latest = self.latest.max(now);
         let mut rows = BTreeMap::new();
         for (index, id) in ids.iter().copied().enumerate() {
             match self.find(rater, (index, id), now)? {
@@ -218,6 +222,24 @@ impl Recordings {
             of_version.ratings += u64::from(row.rating.is_none());
             of_version.reward_sum += f64::from(reward) - f64::from(row.reward().unwrap_or_default());
         }
+    }
+
+    /// If the clock was set back, the calls that seem to come from the future wait as if they had just been answered or
+    /// rated. They would otherwise be late by as much as the clock was wrong.
+    pub fn follow_clock(&mut self, now: Timestamp) -> Result<(), StoreError> {
+        if now < self.latest {
+            let restart = |row: &Row| {
+                let rating = row.rating.clone().map(|(at, rating)| (at.min(now), rating));
+                Row { answered: row.answered.min(now), rating, ..row.clone() }
+            };
+            for (application, account) in self.table.accounts.clone() {
+                for model in account.counts.models.keys() {
+                    self.table.update_after((Index::Due(&application, model), now), PAGE, restart)?;
+                }
+            }
+        }
+        self.latest = now;
+        Ok(())
     }
 
     /// For each application with calls to `model` whose rewards are final, the served versions of its next `limit` ones.

@@ -51,6 +51,12 @@ fn index_key(index: Index<'_>, at: Timestamp, id: &[u8]) -> Vec<u8> {
     [&index.prefix()[..], &at.0.to_be_bytes(), id].concat()
 }
 
+/// The time and the call in a `key` of the list with this `prefix`.
+fn entry(prefix: &[u8], key: &[u8]) -> Option<(Timestamp, RecordingId)> {
+    let (at, id) = key.get(prefix.len()..)?.split_first_chunk()?;
+    Some((Timestamp(u64::from_be_bytes(*at)), RecordingId::from_bytes(id)?))
+}
+
 pub(super) fn read<T: DeserializeOwned>(family: Family, key: &[u8], bytes: &[u8]) -> Result<T, StoreError> {
     decode("recording", bytes, VALUE_LEN_BYTES_MAX).map_err(|error| StoreError::corrupt(family, key, error.to_string()))
 }
@@ -92,15 +98,33 @@ impl Table {
             return Ok(Vec::new());
         }
         let rows = self.store.scan(Family::Meta, &from, Some(&end), limit)?;
-        let entry = |key: &[u8]| {
-            let (at, id) = key.get(prefix.len()..)?.split_first_chunk()?;
-            Some((Timestamp(u64::from_be_bytes(*at)), RecordingId::from_bytes(id)?))
-        };
-        let found = rows.iter().filter_map(|(key, _)| entry(key)).collect();
+        let found = rows.iter().filter_map(|(key, _)| entry(&prefix, key)).collect();
         if !matches!(index, Index::OfUser(_)) {
             self.heads.insert(prefix, rows.into_iter().next().map_or(end, |(key, _)| key));
         }
         Ok(found)
+    }
+
+    /// Applies `update` to each call of a list whose time is after `since`, in writes of `page` calls.
+    pub(super) fn update_after(
+        &mut self,
+        (index, since): (Index<'_>, Timestamp),
+        page: usize,
+        update: impl Fn(&Row) -> Row,
+    ) -> Result<(), StoreError> {
+        let (prefix, mut from) = (index.prefix(), index_key(index, since, &[]));
+        loop {
+            let keys = self.store.scan(Family::Meta, &from, prefix_end(&prefix).as_deref(), page)?;
+            let Some((last, _)) = keys.last() else { return Ok(()) };
+            from = successor(last);
+            let mut change = Change::default();
+            for (_, id) in keys.iter().filter_map(|(key, _)| entry(&prefix, key)) {
+                if let Some((new, old)) = self.row(id)?.map(|old| (update(&old), old)).filter(|(new, old)| new != old) {
+                    self.replace(&mut change, Some(&old), Some(&new));
+                }
+            }
+            self.commit(change, Durability::Buffered)?;
+        }
     }
 
     pub(super) fn rows(&mut self, index: Index<'_>, until: Timestamp, limit: usize) -> Result<Vec<Row>, StoreError> {

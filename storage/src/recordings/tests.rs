@@ -67,6 +67,24 @@ fn with_a_default_reward_complaints_do_not_overtake_other_calls() {
 }
 
 #[test]
+fn calls_wait_their_usual_time_after_the_clock_was_set_back_also_across_a_restart() {
+    for restarts in [false, true] {
+        let store = Arc::new(MemoryStore::new());
+        let mut recordings = Recordings::open(store.clone(), 1 << 20).unwrap();
+        recordings.follow_clock(Timestamp(0)).unwrap();
+        let rated = add(&mut recordings, 200, &FeedbackSpec::new(served()));
+        add(&mut recordings, 201, &FeedbackSpec { unrated: Some(0.0), ..FeedbackSpec::new(served()) });
+        rate(&mut recordings, rated, 2.0, 90_000).unwrap();
+        if restarts {
+            recordings = Recordings::open(store, 1 << 20).unwrap();
+        }
+        recordings.follow_clock(Timestamp(10_000)).unwrap();
+        let sealed = [69, 70, 3609, 3610].map(|at_s| seal(&mut recordings, at_s));
+        assert_eq!(sealed, [vec![], vec![2.0], vec![], vec![0.0]]);
+    }
+}
+
+#[test]
 fn a_full_share_evicts_the_oldest_unrated_calls_and_no_rated_one() {
     let (mut recordings, settings) =
         (Recordings::open(Arc::new(MemoryStore::new()), 5000).unwrap(), FeedbackSpec::new(served()));

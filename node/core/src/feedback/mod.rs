@@ -271,6 +271,8 @@ impl Feedback {
         let is_disk_full = opened.is_err() || room.is_some_and(|room| room < DISK_ROOM_BYTES_MIN);
         self.shared.lock().is_disk_full = is_disk_full;
         opened?;
+        let core = self.core.clone();
+        self.with(move |recordings| recordings.follow_clock((core.clock())())).await?;
         self.refresh_counts().await?;
         while self.with(move |recordings| recordings.expire(now)).await? {}
 
