@@ -203,17 +203,19 @@ impl Pipeline {
         self.steps.truncate(RECENT_STEPS);
         // The first step of a term waits for all its episodes, whatever the depth is.
         if self.steps.len() > 1 {
+            self.limit_first_depth();
             self.choose_depth(&step, episodes, staleness_max);
             self.name_bottleneck();
-        } else {
-            self.limit_first_depth(&step);
         }
     }
 
-    /// Even with every server as a trainer, only so many steps would pass during a wait like the `first` one.
-    fn limit_first_depth(&mut self, first: &StepTimes) {
-        let steps = first.waiting * self.servers as f64 / first.training.max(1e-3);
-        self.depth = (1..self.depth).find(|depth| f64::from(*depth) >= steps).unwrap_or(self.depth);
+    /// Lowers the first depth to the steps that the trainer could make during a wait like the first one. The second step
+    /// tells how long training takes, because the first one also loads the weights.
+    fn limit_first_depth(&mut self) {
+        if let [second, first] = self.steps.make_contiguous() {
+            let steps = first.waiting / second.training.max(1e-3);
+            self.depth = (1..self.depth).find(|depth| f64::from(*depth) >= steps).unwrap_or(self.depth);
+        }
     }
 
     fn choose_depth(&mut self, step: &StepTimes, episodes: usize, staleness_max: u32) {
@@ -278,11 +280,12 @@ mod tests {
             pipeline.count_time(Timestamp(10_000), TrainerActivity::AwaitingEpisodes, episodes);
             pipeline.count_time(Timestamp(10_000 + 1000 * training_s), TrainerActivity::Training, 0);
             let while_training = pipeline.depth(4);
-            pipeline.limit_first_depth(&{ pipeline.current });
+            pipeline.steps = [pipeline.current; 2].into();
+            pipeline.limit_first_depth();
             (while_training, pipeline.depth(4))
         };
-        assert_eq!([depths(8, 64, 10), depths(8, 128, 10), depths(8, 256, 10)], [(4, 4), (3, 3), (1, 1)]);
-        assert_eq!([depths(1, 8, 10), depths(8, 64, 100)], [(1, 1), (4, 1)]);
+        assert_eq!([depths(8, 64, 2), depths(8, 128, 2), depths(8, 256, 2)], [(4, 4), (3, 3), (1, 1)]);
+        assert_eq!([depths(1, 8, 2), depths(8, 64, 5), depths(8, 64, 10)], [(1, 1), (4, 2), (4, 1)]);
     }
 
     #[test]
