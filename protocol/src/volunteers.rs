@@ -151,10 +151,6 @@ pub enum Fault {
     /// The agent failed an episode in which it had read the volunteer's tokens, which no step will check.
     #[error("agents keep failing after its completions")]
     Agent,
-    /// A fault that only newer releases know.
-    #[serde(other)]
-    #[error("for a reason that only newer releases know")]
-    Newer,
 }
 
 /// The volunteers that clients may ask, as the leader announces them.
@@ -214,9 +210,6 @@ pub enum VolunteerState {
     Accepted,
     /// It gets no episodes for a while.
     Suspended,
-    /// A state that only newer releases know.
-    #[serde(other)]
-    Newer,
 }
 
 impl std::fmt::Display for VolunteerState {
@@ -227,7 +220,6 @@ impl std::fmt::Display for VolunteerState {
             Self::OnTrial => "on trial",
             Self::Accepted => "accepted",
             Self::Suspended => "suspended",
-            Self::Newer => "unknown",
         })
     }
 }

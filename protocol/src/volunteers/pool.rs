@@ -108,7 +108,7 @@ impl Pool {
                 return false;
             }
             Fault::Draw | Fault::Token | Fault::Receipt | Fault::Agent => f32::INFINITY,
-            Fault::Version | Fault::Stream | Fault::Newer => MISHAP,
+            Fault::Version | Fault::Stream => MISHAP,
         };
         volunteer.charge(now, nats, fault)
     }

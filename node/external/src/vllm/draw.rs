@@ -31,8 +31,6 @@ pub(super) struct Params<'a> {
     prompt_logprobs: Option<usize>,
     skip_reading_prefix_cache: Option<bool>,
     extra_args: Option<Settings<'a>>,
-    /// The tokens in each event of a stream, except for the first and the last.
-    pub(super) stream_interval: Option<u32>,
 }
 
 /// `Request` of `starling_sampling.py`.

@@ -19,18 +19,12 @@ use starling_protocol::wire::Delay;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::atomic::{AtomicU32, AtomicU64, AtomicUsize};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, AtomicUsize};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::task::block_in_place;
 
 /// Requests that may wait for each running one, as in the built-in engine.
 const WAITING_PER_SLOT: usize = 16;
-
-/// One Python process builds all events, which limits a fast GPU. So the tokens of an episode that trains come in batches,
-/// of at most so many tokens and of about so much time.
-const EVENT_TOKENS_MAX: u32 = 16;
-const EVENT_TIME: Duration = Duration::from_millis(250);
 
 /// The requests of one model.
 #[derive(Debug)]
@@ -48,8 +42,6 @@ pub(super) struct Requests {
     /// The file with the bytes of each token, which the first grammar writes.
     vocabulary: PathBuf,
     pub(super) generated_tokens: AtomicU64,
-    /// The tokens that the last completion got in [`EVENT_TIME`].
-    event_tokens: AtomicU32,
 }
 
 /// A completion as far as it is drawn.
@@ -154,7 +146,6 @@ impl Requests {
             image_token,
             vocabulary,
             generated_tokens: AtomicU64::new(0),
-            event_tokens: AtomicU32::new(1),
         }
     }
 
@@ -284,14 +275,12 @@ impl Requests {
         let grammar = constraint.as_ref().map(|constraint| self.grammar(constraint)).transpose()?;
         let prompt = collapsed(tokens, images, self.image_token.unwrap_or_default());
         let content_parts = &images.iter().map(|(_, image)| ContentPart(image)).collect::<Vec<_>>();
-        let mut params = draws.params(*end - tokens.len(), grammar);
-        params.stream_interval = (draws.priority() > 0).then(|| self.event_tokens.load(Relaxed));
-        let (request, mut awaits_prompt) = (route.request(&prompt, params), !images.is_empty());
+        let (request, mut awaits_prompt) =
+            (route.request(&prompt, draws.params(*end - tokens.len(), grammar)), !images.is_empty());
         let priority = i32::try_from(draws.priority()).unwrap_or(i32::MAX);
         let request = Generate { stream: true, priority, content_parts, return_token_ids: awaits_prompt, ..request };
         let events = self.server.client.stream(&request).await;
         let mut events = if images.is_empty() { events? } else { events.map_err(Break::of_images)? };
-        let mut first_event = None;
         loop {
             let mut output = events.next().await?;
             if std::mem::take(&mut awaits_prompt) && output.prompt_token_ids.as_ref() != Some(tokens) {
@@ -301,7 +290,6 @@ impl Requests {
                 return Err(Break::Request(EngineError::Image { reason }));
             }
             let Some(choice) = output.choices.pop() else { continue };
-            let (since, len_before) = *first_event.get_or_insert_with(|| (Instant::now(), tokens.len()));
             for token in choice.logprobs.iter().flat_map(|logprobs| &logprobs.content) {
                 let (logprob, sampling_logprob, masked_logprob, top) = match draws.read(token) {
                     Draw::Token { logprob, sampling_logprob, masked_logprob, top } => {
@@ -316,7 +304,6 @@ impl Requests {
                 let is_last = is_stop || tokens.len() + 1 == *end;
                 if is_last {
                     self.server.check_version(route, &choice)?;
-                    self.note_pace(tokens.len() - len_before, since.elapsed());
                 }
                 tokens.push(id);
                 self.tenant.heard();
@@ -338,14 +325,6 @@ impl Requests {
                     block_in_place(|| constraint.advance(id));
                 }
             }
-        }
-    }
-
-    fn note_pace(&self, tokens: usize, took: Duration) {
-        // A few tokens may have come at once.
-        if let Ok(tokens @ EVENT_TOKENS_MAX..) = u32::try_from(tokens) {
-            let fitting = (1..=EVENT_TOKENS_MAX).rfind(|count| took / tokens * *count <= EVENT_TIME);
-            self.event_tokens.store(fitting.unwrap_or(1), Relaxed);
         }
     }
 
