@@ -62,7 +62,8 @@ class Waits:
         self.tokenizer = transformers.AutoTokenizer.from_pretrained(model)
         shape = {"hidden_size": 32, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 1, "num_key_value_heads": 1}
         self.tiny = pool.root / "tiny"
-        transformers.AutoModelForCausalLM.from_config(transformers.AutoConfig.from_pretrained(model, head_dim=32, **shape)).save_pretrained(self.tiny)
+        config = transformers.AutoConfig.from_pretrained(model, head_dim=32, **shape)
+        transformers.AutoModelForCausalLM.from_config(config).save_pretrained(self.tiny)
         self.tokenizer.save_pretrained(self.tiny)
         self.train().wait()
 
@@ -220,7 +221,9 @@ class Waits:
             environment = {**os.environ, "PYTHONPATH": str(REPOSITORY / "python")}
             return seconds(lambda: subprocess.run([sys.executable, "-c", FIRST_COMPLETION, data], env=environment, check=True))
 
-        report("from a script's start to its first completion", "s", lambda: run(self.path()), "on a running node", lambda: run(self.node.data))
+        report(
+            "from a script's start to its first completion", "s", lambda: run(self.path()), "on a running node", lambda: run(self.node.data)
+        )
 
     def small_steps(self):
         def step(staleness_max):

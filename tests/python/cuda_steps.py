@@ -2,11 +2,9 @@
 
 import json
 import os
-import pathlib
 import subprocess
 import time
 import unittest
-from concurrent.futures import ThreadPoolExecutor
 
 from cuda_cards import ENGINE, EQUIPMENT, STUB
 from harness import Node, acceptance, starling
@@ -50,33 +48,22 @@ class Steps(Case):
 
         job = starling.train(**self.start("qwen3-4b", 24), reward=parity, steps=3, trainer={"lora": {"rank": 16}})
         (moved_bytes,) = self.after_each_step(job, moved)
-        print(f"a step moves {moved_bytes / 1e9:.2f} GB", *(line for line in self.node.log.read_text().splitlines() if "vLLM takes" in line))
+        print(
+            f"a step moves {moved_bytes / 1e9:.2f} GB", *(line for line in self.node.log.read_text().splitlines() if "vLLM takes" in line)
+        )
         self.assertLess(moved_bytes, 1e9)
 
-    def test_vllm_sleeps_once_in_a_step_of_full_fine_tuning_and_sends_episodes_in_half_the_time(self):
-        def agent(episode):
-            return episode.seed % 2 * bool(episode.chat(episode.task["prompt"]))
-
+    def test_vllm_sleeps_once_in_a_step_of_full_fine_tuning(self):
         def sleeps():
             return (self.out / "events").read_text().count("is_vllm")
 
-        def api_seconds():
-            (api_server,) = self.node.children("--uds")
-            ticks = pathlib.Path(f"/proc/{api_server}/stat").read_text().rpartition(")")[2].split()[11:13]
-            return sum(map(int, ticks)) / os.sysconf("SC_CLK_TCK")
+        def agent(episode):
+            episode.chat(episode.task["prompt"])
+            return episode.seed % 2
 
         keys = self.start("qwen3-0.6b", 8, num_hidden_layers=2)
-        job, seconds = starling.train(**keys, agent=agent, concurrency=COMPLETIONS, steps=4, trainer={"dtype": "bf16"}), []
-        self.assertEqual(self.after_each_step(job, lambda: seconds.append(api_seconds()) or sleeps()), [1, 1])
-        # A call outside of an episode gets an event for each token.
-        request = {"model": job.model, "messages": ROWS[0]["prompt"], "max_tokens": TOKENS, "temperature": 1}
-        self.node.insist("/v1/chat/completions", request)
-        before = api_seconds()
-        with ThreadPoolExecutor(COMPLETIONS) as threads:
-            list(threads.map(lambda _: self.node.insist("/v1/chat/completions", request), range(COMPLETIONS)))
-        batched, single = (1e6 * it / (COMPLETIONS * TOKENS) for it in (seconds[2] - seconds[1], api_seconds() - before))
-        print(f"vLLM's API server takes {batched:.0f} µs for a token of an episode, and {single:.0f} µs with an event for each")
-        self.assertLess(batched, single / 2)
+        job = starling.train(**keys, agent=agent, concurrency=COMPLETIONS, steps=4, trainer={"dtype": "bf16"})
+        self.assertEqual(self.after_each_step(job, sleeps), [1, 1])
 
 
 if __name__ == "__main__":

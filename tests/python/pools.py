@@ -17,7 +17,7 @@ import time
 import unittest
 from concurrent.futures import ThreadPoolExecutor
 
-from harness import REPOSITORY, acceptance, until
+from harness import REPOSITORY, acceptance, starling, until
 from local_pool import MODEL, Pool, model_of, reach, steps_of
 
 AGENT = shlex.join([sys.executable, "-S", str(REPOSITORY / "tests/python/pool_agent.py")])
@@ -67,6 +67,11 @@ def first_moments(stored):
             if name.startswith("m."):
                 values.frombytes(stored[start:][slice(*tensor["data_offsets"])])
     return values
+
+
+def answer_once(episode):
+    episode.chat(episode.task["prompt"])
+    return episode.seed % 7
 
 
 def trained_by(step, node):
@@ -235,6 +240,26 @@ class SharedSteps(unittest.TestCase):
             pool.limit(contributor, 1)
             slow_link, _ = measure("20 Mbit/s")
             self.assertTrue(fast_link >= 1.4 and slow_link >= 1.25 and 0.1 <= slow_share <= 0.3)
+
+    def test_a_long_first_step_is_shared_and_has_the_lone_gradient_also_on_an_earlier_jobs_adapters(self):
+        rows = [{"prompt": [{"role": "user", "content": f"{n}+27 " * 50}]} for n in range(100, 356)]
+        keys = {"tasks": rows, "steps": 1, "groups_per_step": 256, "group_size": 2, "staleness_max": 0, "seed": 1}
+        keys.update(sampling={"max_tokens": 2, "temperature": 2}, trainer={"lora": {"rank": 8}, "learning_rate": 1e-3})
+
+        def first_steps(count):
+            with Pool() as pool:
+                servers = [pool.server() for _ in range(count)]
+                for server in servers[: count if count > 1 else 0]:
+                    pool.limit(server, 0.1)
+                for name, model in [("first", "starling-byte"), ("second", "first@1")]:
+                    job = starling.train(model=model, name=name, agent=answer_once, data=servers[0].data, **keys).wait()
+                    yield servers[0].get(f"steps/{job.model}?from=1")["steps"][-1]
+
+        for shared, lone in zip(list(first_steps(3)), list(first_steps(1))):
+            norms = [step["metrics"]["grad_norm"] for step in (shared, lone)]
+            print(f"{contributed_share([shared]):.0%} contributed in {shared['metrics']['train_ms']} ms, and the norms are {norms}")
+            self.assertGreater(contributed_share([shared]), 1 / 3)
+            self.assertAlmostEqual(norms[0] / norms[1], 1, delta=0.005)
 
     def test_every_gradient_is_whole_through_kills_and_stalls(self):
         # Each step trains all rows and hardly moves the weights, so all steps must have the gradient of the first.

@@ -119,7 +119,7 @@ def _(module):
         if output.logprobs is not None:
             rows, columns = output.logprobs.logprobs.shape
             ids = numpy.tile(numpy.arange(-1, columns - 1).clip(0), (rows, 1))
-            output.logprobs = LogprobsLists(ids, numpy.where(ids == 0, 0.0, -33.0), numpy.ones(rows, int))
+            output.logprobs = LogprobsLists(ids, numpy.where(ids == 0, -numpy.log1p(2 / 34), -33.0), numpy.ones(rows, int))
         return update(scheduler, scheduled, output)
 
 

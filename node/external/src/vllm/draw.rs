@@ -13,6 +13,8 @@ use std::path::Path;
 /// These two are those of `starling_draw.py`.
 const OFFSET: f32 = 32.0;
 const ID_DIVISOR: f32 = 128.0;
+/// A log-probability of 0 may be decoded as up to this.
+const ROUNDING_MAX: f32 = 1e-3;
 /// What vLLM reports in place of NaN.
 const NOT_FINITE: f32 = -9999.0;
 /// vLLM's `VLLM_MAX_STOP_TOKEN_IDS`.
@@ -83,6 +85,8 @@ pub(super) struct Draws {
     completion_start: usize,
     vocab_size: usize,
     is_plain: bool,
+    /// Whether its three log-probabilities are equal, and nothing else is reported.
+    has_one_number: bool,
 }
 
 /// What vLLM reports of a token.
@@ -121,7 +125,8 @@ impl Draws {
         }
         let is_shaped = has_grammar || !sampling.logit_bias.is_empty() || sampling.penalties != Penalties::default();
         let completion_start = prompt_len.saturating_sub(sampling.drawn as usize);
-        Ok(Self { sampling, completion_start, vocab_size, is_plain: is_greedy && !is_shaped })
+        let has_one_number = [0.0, 1.0].contains(&sampling.temperature) && !has_grammar && sampling.top_logprobs == 0;
+        Ok(Self { sampling, completion_start, vocab_size, is_plain: is_greedy && !is_shaped, has_one_number })
     }
 
     pub(super) fn stops_at(&self, token: u32) -> bool {
@@ -149,7 +154,8 @@ impl Draws {
             top_logprobs,
             grammar,
         };
-        Params { logprobs: report_len(top_logprobs), extra_args: Some(settings), ..plain }
+        let logprobs = if self.has_one_number { 0 } else { report_len(top_logprobs) };
+        Params { logprobs, extra_args: Some(settings), ..plain }
     }
 
     pub(super) fn read(&self, token: &Logprob) -> Draw {
@@ -166,6 +172,10 @@ impl Draws {
             return Draw::Token { logprob, sampling_logprob: logprob, masked_logprob: logprob, top };
         }
         let number = |index: usize| {
+            if self.has_one_number {
+                let logprob = 1.0 - OFFSET / ((-token.logprob).exp_m1().recip() - 1.0);
+                return (logprob < ROUNDING_MAX).then_some(logprob.min(0.0));
+            }
             let column = index + usize::from(index >= token.token_id as usize);
             let found = token.top_logprobs.iter().find(|t| t.token_id as usize == column)?;
             Some(found.logprob + OFFSET).filter(|number| *number <= 0.0)
@@ -198,4 +208,27 @@ pub(super) fn likeliest(tokens: impl Iterator<Item = (u32, f32)>, count: usize) 
     tokens.sort_unstable_by(|a, b| b.1.total_cmp(&a.1).then(a.0.cmp(&b.0)));
     tokens.truncate(count);
     tokens
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_single_number_is_read_from_the_tokens_own_log_probability() {
+        let draws = Draws::new(SamplingParams { temperature: 1.0, ..SamplingParams::default() }, 1, false, 9).unwrap();
+        assert_eq!(draws.params(1, None).logprobs, 0);
+        let read = |logprob| match draws.read(&Logprob { token_id: 3, logprob, top_logprobs: Vec::new() }) {
+            Draw::Token { logprob, sampling_logprob, masked_logprob, .. } => {
+                Some([logprob, sampling_logprob, masked_logprob])
+            }
+            Draw::NotFinite | Draw::Malformed => None,
+        };
+        for number in [0.0_f32, 1e-4, 0.7, 5.0, 12.0, 30.0] {
+            let other_column = -(OFFSET / (1.0 + number)).ln_1p();
+            let found = read(-(1.0 + other_column.exp()).ln()).unwrap();
+            assert!(found.iter().all(|it| *it <= 0.0 && (it + number).abs() < 3e-5), "{number}: {found:?}");
+        }
+        assert_eq!([0.0, -0.01, -0.8].map(read), [None; 3], "no draw reports these");
+    }
 }

@@ -170,7 +170,7 @@ fn flags(options: &SamplerOptions, model: &ModelDir, shapes: &Shapes) -> Vec<Str
         flags.extend(["--enforce-eager", r#"--compilation-config={"custom_ops":["none"]}"#].map(String::from));
     } else {
         // One process serializes all tokens, and an event for each of them would make it the bottleneck.
-        flags.push("--stream-interval=8".into());
+        flags.push("--stream-interval=16".into());
         flags.extend(options.sleeps.then(|| "--enable-sleep-mode".into()));
     }
     // The last flag of a name holds.

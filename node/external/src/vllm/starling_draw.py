@@ -5,8 +5,12 @@
     the remaining columns      -inf
 
 The softmax leaves such a row as it is, so the numbers reach the node as log-probabilities. `draw.rs` reads them.
+
+Each column costs vLLM's API server several Python objects. So if the numbers are equal, as at temperature 1 without a mask,
+only the first other column is set, to -log(1 + OFFSET / (1 + number)). The token's own log-probability then tells the number.
 """
 
+import itertools
 import math
 from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
@@ -106,6 +110,12 @@ def draw_unfused(logits: Tensor, scores: Tensor, masks: Tensor, rows: Sequence[R
         if most:
             widths = 4 + 2 * upload(top_logprobs[chunk], device, torch.int64)[:, None]
             report.masked_fill_(torch.arange(report.shape[1], device=device) >= widths, -math.inf)
+        for_one = zip(rows[chunk], top_logprobs[chunk] or itertools.repeat(0))
+        has_one = [row.temperature == 1 and row.mask_row < 0 and not top for row, top in for_one]
+        if any(has_one):
+            one = torch.full_like(report, -math.inf)
+            one[:, :1], one[:, 1:2] = 0, -torch.log1p(OFFSET / (1 + numbers[0].clamp(max=NUMBER_MAX)))
+            report = torch.where(upload(has_one, device, torch.bool)[:, None], one, report)
         logits.index_copy_(0, index, raw.fill_(-math.inf).scatter_(1, columns(tokens, report.shape[1]), report))
 
 
@@ -144,7 +154,11 @@ def draws_rightly(draw: Draw, device: torch.device) -> bool:
     numbers = [scaled.double().log_softmax(1).gather(1, tokens).float() - OFFSET for scaled in (logits, logits / 0.5, masked)]
     report = torch.cat([torch.zeros_like(numbers[0]), *numbers], dim=1)
     expected = torch.full_like(logits, -math.inf).scatter_(1, columns(tokens, 4), report)
-    return torch.allclose(found.cpu(), expected, rtol=0, atol=1e-3)
+    untempered, with_one = (logits / 0.5).to(device), [row._replace(temperature=1.0) for row in rows if row.mask_row < 0]
+    draw(untempered, untempered, masks.to(device), with_one)
+    index, one = [row.row for row in with_one], -torch.log1p(OFFSET / (1 - OFFSET - numbers[1]))
+    of_one = torch.full_like(logits, -math.inf).scatter_(1, columns(tokens, 2), torch.cat([torch.zeros_like(one), one], dim=1))
+    return torch.allclose(torch.cat([found, untempered[index]]).cpu(), torch.cat([expected, of_one[index]]), rtol=0, atol=1e-3)
 
 
 def choose(device: torch.device) -> Draw:

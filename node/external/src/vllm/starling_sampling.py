@@ -77,7 +77,7 @@ class Sampling(LogitsProcessor):
 
         A request cannot do that itself: vLLM's route streams log-probabilities only if `logprobs` is set, and has read it by now.
         """
-        if sampling_params.extra_args and not sampling_params.extra_args["top_logprobs"]:
+        if sampling_params.extra_args and sampling_params.logprobs and not sampling_params.extra_args["top_logprobs"]:
             sampling_params.logprobs, sampling_params.logprob_token_ids = None, [0, 1, 2, 3]
 
     def add_request(self, req_idx: int, sampling_params: Any) -> bool:

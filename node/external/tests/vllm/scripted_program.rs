@@ -113,7 +113,11 @@ impl Drop for HangUp {
 fn choice(token: u64, logprob: f32, params: &Params, version: Option<&str>) -> String {
     // One NaN spreads over the whole row in the softmax.
     let is_report = params.extra_args.is_some() && logprob > NAN;
-    let (own, others) = if is_report { (0.0, logprob - 32.0) } else { (logprob, logprob - 1.0) };
+    let (own, others) = match (is_report, params.logprobs) {
+        (true, 0) => (-((1.0 - logprob) / (33.0 - logprob)).ln_1p(), NAN),
+        (true, _) => (0.0, logprob - 32.0),
+        (false, _) => (logprob, logprob - 1.0),
+    };
     let column = |i| if is_report && i > 0 { i - 1 } else { token + i };
     let entry = |i| format!(r#"{{"token_id":{},"logprob":{},"rank":1}}"#, column(i), if i == 0 { own } else { others });
     let top = (0..params.logprobs.max(1)).map(entry).collect::<Vec<_>>().join(",");

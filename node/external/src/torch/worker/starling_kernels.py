@@ -139,9 +139,13 @@ def _draw(
     tl.debug_barrier()
     # Unlike `minimum`, the comparisons keep a NaN, of which the node must hear.
     tl.store(logits + token, 0.0)
-    tl.store(logits + tl.where(token > 0, 0, 1), -OFFSET - tl.where(plain > NUMBER_MAX, NUMBER_MAX, plain))
-    tl.store(logits + tl.where(token > 1, 1, 2), -OFFSET - tl.where(tempered > NUMBER_MAX, NUMBER_MAX, tempered))
-    tl.store(logits + tl.where(token > 2, 2, 3), -OFFSET - tl.where(masked > NUMBER_MAX, NUMBER_MAX, masked))
+    plain = tl.where(plain > NUMBER_MAX, NUMBER_MAX, plain)
+    if (temperature == 1) & (mask_row < 0):
+        tl.store(logits + tl.where(token > 0, 0, 1), -tl.log(1 + OFFSET / (1 + plain)))
+    else:
+        tl.store(logits + tl.where(token > 0, 0, 1), -OFFSET - plain)
+        tl.store(logits + tl.where(token > 1, 1, 2), -OFFSET - tl.where(tempered > NUMBER_MAX, NUMBER_MAX, tempered))
+        tl.store(logits + tl.where(token > 2, 2, 3), -OFFSET - tl.where(masked > NUMBER_MAX, NUMBER_MAX, masked))
 
 
 def draw(logits: Tensor, scores: Tensor, masks: Tensor, table: Tensor, offset: float, number_max: float) -> None:
