@@ -156,9 +156,9 @@ def draws_rightly(draw: Draw, device: torch.device) -> bool:
     expected = torch.full_like(logits, -math.inf).scatter_(1, columns(tokens, 4), report)
     untempered, with_one = (logits / 0.5).to(device), [row._replace(temperature=1.0) for row in rows if row.mask_row < 0]
     draw(untempered, untempered, masks.to(device), with_one)
-    index, one = [row.row for row in with_one], -torch.log1p(OFFSET / (1 - OFFSET - numbers[1]))
+    drawn, one = [row.row for row in with_one], -torch.log1p(OFFSET / (1 - OFFSET - numbers[1]))
     of_one = torch.full_like(logits, -math.inf).scatter_(1, columns(tokens, 2), torch.cat([torch.zeros_like(one), one], dim=1))
-    return torch.allclose(torch.cat([found, untempered[index]]).cpu(), torch.cat([expected, of_one[index]]), rtol=0, atol=1e-3)
+    return torch.allclose(torch.cat([found, untempered[drawn]]).cpu(), torch.cat([expected, of_one[drawn]]), rtol=0, atol=1e-3)
 
 
 def choose(device: torch.device) -> Draw:
