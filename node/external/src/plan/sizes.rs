@@ -79,14 +79,16 @@ fn process(processes: u64) -> u64 {
 /// The parameters in `len_bytes` of weights. Training changes their files and may change their precision, which must not
 /// change the plan, so the configuration counts wherever the length agrees with it in 16 or 32 bits.
 fn parameters(input: &PlanInput<'_>, len_bytes: u64) -> u64 {
-    let ModelShape { parameters, embedding_parameters, is_wrapped, is_int4, .. } = *input.shape;
+    let ModelShape { parameters, embedding_parameters, is_wrapped, is_int4, layers, hidden_size, .. } = *input.shape;
+    // The configuration's count leaves out the norms of the layers, of their queries and keys, and of the output.
+    let (hidden, head) = (hidden_size as u64, (input.shape.query_size / input.shape.attention_heads.max(1)) as u64);
+    let with_norms = sum([parameters, product([2, layers as u64, sum([hidden, head])]), hidden]);
     // A file may also have a copy of tied embeddings.
-    let stored = [parameters, parameters.saturating_add(embedding_parameters)];
-    let agrees = |bytes: f64| stored.iter().any(|count| (len_bytes as f64 / bytes / *count as f64 - 1.0).abs() < 0.01);
-    if !is_wrapped && !is_int4 && (agrees(2.0) || agrees(4.0)) {
-        return parameters;
+    let readings = [2, 4].map(|bytes| [0, embedding_parameters].map(|copy| (len_bytes / bytes).saturating_sub(copy)));
+    match readings.as_flattened().iter().find(|count| count.abs_diff(parameters) < parameters / 100) {
+        Some(count) if !is_wrapped && !is_int4 => (*count).clamp(parameters, with_norms),
+        _ => len_bytes.saturating_mul(8) / input.stored_dtype.map_or(16, |dtype| dtype.bitsize() as u64),
     }
-    len_bytes.saturating_mul(8) / input.stored_dtype.map_or(16, |dtype| dtype.bitsize() as u64)
 }
 
 impl<'a> Sizes<'a> {
