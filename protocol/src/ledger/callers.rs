@@ -91,7 +91,7 @@ impl Ledger {
                 rollouts.filter(|it| self.is_stale(Some(it.oldest_version)) || it.rollout.has_expired(self.now));
             stale.extend(rollouts.map(|accepted| (id, accepted.id)));
         }
-        for (id, rollout) in stale {
+        for &(id, rollout) in &stale {
             self.groups.update(id, |group| {
                 group.rollouts.remove(&rollout);
                 group.limit_rewarded.remove(&rollout);
@@ -99,6 +99,9 @@ impl Ledger {
             self.counts.stale_dropped += 1;
         }
         self.groups.remove_those_without_rollouts();
+        if self.job.spec.feedback.is_some() && !stale.is_empty() {
+            self.regroup_rated_calls();
+        }
     }
 
     /// Whether `gateway` alone ran the waiting episodes of `client`, and so may say what that client wants.

@@ -7,8 +7,9 @@ use super::claims::{CLAIM_MAX, ClaimReply, Claimant};
 use super::state::groups::OpenGroup;
 use super::state::leases::LeaseTarget;
 use super::{Admission, Ledger, Surplus};
+use crate::TaskRef;
 use crate::feedback::FEEDBACK_SET;
-use crate::ids::{EpisodeId, NAME_LEN_BYTES_MAX, NodeId, PolicyVersion};
+use crate::ids::{EpisodeId, GroupId, NAME_LEN_BYTES_MAX, NodeId, PolicyVersion};
 use crate::rollout::VerifiedRollout;
 use crate::time::Timestamp;
 use crate::wire::WaitReason;
@@ -98,6 +99,24 @@ impl Ledger {
             let first = self.job.started.map_or(0, |start| start.version).saturating_sub(self.job.spec.steps_before());
             recorded.source.get_or_insert(self.lineage.at(first));
         }
+        let id = self.group_in_newest_batch(task);
+        self.add_rollout(id, verified);
+        Admission::Accepted
+    }
+
+    /// Fills the batches again from which calls were dropped. A step would otherwise add whole groups of the next batch.
+    pub(super) fn regroup_rated_calls(&mut self) {
+        let ids: Vec<_> = self.groups.outside_batch().map(|(id, _)| id).collect();
+        let waiting: Vec<_> = ids.into_iter().filter_map(|id| self.groups.remove(id)).collect();
+        for OpenGroup { task, rollouts, .. } in waiting {
+            for (rollout, accepted) in rollouts {
+                let id = self.group_in_newest_batch(task.clone());
+                self.groups.update(id, |group| group.rollouts.insert(rollout, accepted));
+            }
+        }
+    }
+
+    fn group_in_newest_batch(&mut self, task: TaskRef) -> GroupId {
         // A group's rank is the number of its batch.
         let newest = self.groups.outside_batch().map(|(_, group)| group.rank).max().unwrap_or_default();
         let of_newest = self.groups.outside_batch().filter(|(_, group)| group.rank == newest);
@@ -105,8 +124,6 @@ impl Ledger {
         let rank = newest + u64::from(collected >= self.job.spec.episodes_per_step());
         let open = self.groups.outside_batch().find(|(_, it)| it.rank == rank && it.task == task).map(|(id, _)| id);
         let new = || OpenGroup { rank, ..OpenGroup::new(task, 0, 0, PolicyVersion::default()) };
-        let id = open.unwrap_or_else(|| self.insert_group(new()));
-        self.add_rollout(id, verified);
-        Admission::Accepted
+        open.unwrap_or_else(|| self.insert_group(new()))
     }
 }

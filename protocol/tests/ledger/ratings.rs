@@ -25,8 +25,12 @@ fn claim(ledger: &mut Ledger, application: &str, want: usize) -> Vec<Assignment>
 }
 
 fn seal(ledger: &mut Ledger, lease: &Assignment, application: &str, reward: f32) {
+    seal_until(ledger, lease, (application, reward), Timestamp(1000));
+}
+
+fn seal_until(ledger: &mut Ledger, lease: &Assignment, (application, reward): (&str, f32), expires: Timestamp) {
     let mut verified = rollout(lease, reward);
-    let (episode, leased_at, expires) = (lease.episode, lease.policy_version, Timestamp(1000));
+    let (episode, leased_at) = (lease.episode, lease.policy_version);
     verified.rollout.task = TaskRef { set: FEEDBACK_SET.into(), index: 0, id: application.into() };
     verified.rollout.recorded =
         Some(Box::new(RecordedCall { model: served(), episode, source: None, leased_at, expires }));
@@ -47,6 +51,17 @@ fn a_call_is_compared_with_those_of_its_application_in_its_batch() {
         _ => panic!("{credits:?}"),
     };
     assert_eq!(advantages.iter().map(sum_and_size).collect::<Vec<_>>(), [(0.0, true); 2]);
+}
+
+#[test]
+fn a_batch_that_has_lost_a_call_takes_only_one_of_the_next() {
+    let mut ledger = ledger();
+    for (lease, number) in claim(&mut ledger, "shop", 8).iter().zip(0_u8..) {
+        seal_until(&mut ledger, lease, ("shop", number.into()), Timestamp(if number == 0 { 10 } else { 1000 }));
+    }
+    ledger.handle_timeout(Timestamp(20));
+    let batch = ledger.take_batch().unwrap();
+    assert_eq!((batch.groups.len(), batch.consumed().len(), ledger.counts().stale_dropped), (1, 4, 1));
 }
 
 #[test]
