@@ -220,6 +220,14 @@ class LanguageModel:
                 return self.module.base_model(**arguments).last_hidden_state.flatten(0, 1)
             return self.module(**arguments).logits.flatten(0, 1)
 
+    @contextlib.contextmanager
+    def checkpointed(self) -> Iterator[None]:
+        self.checkpointing = True
+        try:
+            yield
+        finally:
+            self.checkpointing = False
+
     def states(self, batch: Pass) -> torch.Tensor:
         """Those of `_body` for the tokens that predict a target."""
         return self.root(lambda: self._body(batch)[batch.places])

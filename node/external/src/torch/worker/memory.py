@@ -38,8 +38,8 @@ def _saved_bytes(model: LanguageModel, probe: list[int], length: int) -> int:
     return saved
 
 
-def _allocated(model: LanguageModel, probe: list[int], length: int, checkpointing: bool) -> tuple[int, int]:
-    """What a pass through the layers holds between its two halves, and at its peak."""
+def _allocated(model: LanguageModel, probe: list[int], length: int) -> tuple[int, int]:
+    """What a checkpointed pass through the layers holds between its two halves, and at its peak."""
     inputs: list[torch.Tensor] = []
 
     # The parameters get no gradients, which would hide the peak of a short pass.
@@ -48,16 +48,15 @@ def _allocated(model: LanguageModel, probe: list[int], length: int, checkpointin
         return inputs[-1].clone()
 
     hook = model.module.get_input_embeddings().register_forward_hook(as_leaf)
-    model.checkpointing = checkpointing
     try:
         torch.cuda.reset_peak_memory_stats()
-        states = model.states(_pass(model, probe, length))
-        held = torch.cuda.memory_allocated()
-        states.backward(torch.ones_like(states), inputs=inputs)
+        with model.checkpointed():
+            states = model.states(_pass(model, probe, length))
+            held = torch.cuda.memory_allocated()
+            states.backward(torch.ones_like(states), inputs=inputs)
         return held, torch.cuda.max_memory_allocated()
     finally:
         hook.remove()
-        model.checkpointing = False
         model.reshard()
 
 
@@ -66,7 +65,7 @@ def _calibrated(model: LanguageModel, probe: list[int]) -> tuple[int, int] | Non
     short, long = CALIBRATION_TOKENS
     try:
         # The first pass may compile kernels, and try out several of each.
-        _, first, second = (_allocated(model, probe, length, checkpointing=True) for length in (short, short, long))
+        _, first, second = (_allocated(model, probe, length) for length in (short, short, long))
     except Exception as error:
         if not is_out_of_memory(error) or is_sharded():
             raise

@@ -67,7 +67,8 @@ def packing_difference(model: LanguageModel, probe: list[int]) -> str | None:
     positions = [*range(first), *range(prefix, prefix + second - first), *range(length - second)]
     ends = [second] * prefix + [first] * (first - prefix) + [second] * (second - first) + [length] * (length - second)
     packed = batch([[*range(length)]], [i for path in paths for i in path], {"positions": positions, "ends": ends})
-    with fusion.paused():
+    # The smallest memory plan has no room for all activations of these rows.
+    with fusion.paused(), model.checkpointed():
         expected = states_and_gradients(model, apart, padded)
     found = states_and_gradients(model, packed, [[*range(length)]])
     # The samples are shorter than most windows.
