@@ -112,7 +112,9 @@ impl Feedback {
     fn gateways(&self) -> BTreeSet<NodeId> {
         let rosters = self.core.authorization().rosters();
         let invited = rosters.values().flat_map(|roster| roster.members.keys().chain(&roster.owners));
-        invited.copied().chain([self.core.node()]).collect()
+        // A node records as soon as it shows its invitation, and the rosters follow seconds later.
+        let newcomers = self.core.membership().newcomers().into_iter().filter(|node| self.core.invited().has(*node));
+        invited.copied().chain(newcomers).chain([self.core.node()]).collect()
     }
 
     fn gateway_of(&self, id: RecordingId) -> Option<NodeId> {

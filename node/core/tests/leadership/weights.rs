@@ -72,10 +72,10 @@ async fn adapters_are_merged_only_for_the_job_that_follows_theirs_and_by_every_s
         sleep(2 * 3600 * SECOND).await;
         assert!(servers(&w).into_iter().all(|n| stored_files(&w, n) == stored_files(&w, id(1))));
         assert_eq!(stored_files(&w, id(1)).len(), 2);
-        let least_bytes = stored_files(&w, id(1)).into_iter().map(|(_, len_bytes)| len_bytes).min().unwrap();
-        assert_eq!(least_bytes > first.len_bytes / 2, is_merged, "equal adapters are kept beside the base");
         run_group(&w).await;
         let merged = state(&w, id(1)).reference.clone().unwrap().weights;
+        let opened = w.as_node(id(1), w.core(id(1)).blobs().open(&merged, &[])).await.unwrap();
+        assert_eq!(opened.adapters.is_none(), is_merged, "equal adapters are kept beside the base");
         assert!(merged != first && servers(&w).into_iter().all(|n| is_held(&**w.core(n).store(), &merged).unwrap()));
         w.kill(leader(&w).unwrap());
         w.until("another one leads", 30 * SECOND, |w| leader(w).is_some()).await;
