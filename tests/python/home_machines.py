@@ -16,9 +16,8 @@ import time
 import unittest
 
 from harness import REPOSITORY, _node, acceptance, until
+from readme import LORA_SCRIPT
 
-README = (REPOSITORY / "README.md").read_text()
-(SCRIPT,) = re.findall(r"^```python\n(import itertools.*?)^```", README, re.DOTALL | re.MULTILINE)
 STEPS = 24
 EARLY_STOP, NIGHTFALL = 2, 20
 NIGHT_S = 180
@@ -172,14 +171,14 @@ class PreviousRelease(Mesh):
 
 @acceptance
 class RealModel(Mesh):
-    """The README's SmolLM2 script runs on a client of three servers, one of which runs alone while the others are off."""
+    """The README's script with LoRA runs on a client of three servers, one of which runs alone while the others are off."""
 
     def train(self, is_within_reach):
         """Returns the model as the lone server has it in the end, and the numbers of the steps that the script has printed."""
         # Only a server can add a model to the mesh.
         self.start_all("abc", models=[f"HuggingFaceTB/SmolLM2-135M-Instruct={os.environ['STARLING_TEST_SMOLLM2']}"])
         self.wait_for_voters("c", 3)
-        (self.root / "train.py").write_text(SCRIPT)
+        (self.root / "train.py").write_text(LORA_SCRIPT)
         with (self.root / "script.out").open("w") as out, (self.root / "script.log").open("w") as log:
             environment = {**os.environ, "STARLING_DATA": str(self.root / "client")}
             script = subprocess.Popen([sys.executable, "-u", "train.py"], cwd=self.root, env=environment, stdout=out, stderr=log)

@@ -12,6 +12,7 @@ import time
 import unittest
 
 from harness import REPOSITORY, acceptance
+from readme import LORA_SCRIPT
 
 sys.path.append(str(REPOSITORY / "examples/python"))
 
@@ -50,8 +51,7 @@ def resident_bytes(data):
 @acceptance
 class FourBits(unittest.TestCase):
     def test_the_readme_example_gains_30_points_in_16_steps(self):
-        code = re.search(r"```python\n(import itertools.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]
-        code = re.sub(r'model="[^"]*"', f"model={dict(path=SMALL, quantize='int4')}", code)
+        code = re.sub(r'model="[^"]*"', f"model={dict(path=SMALL, quantize='int4')}", LORA_SCRIPT)
         code = code.replace("steps=24", "steps=16, groups_per_step=8, group_size=8")
         environment = {**os.environ, "STARLING_DATA": str(ROOT / "readme"), "PYTHONPATH": str(REPOSITORY / "python")}
         out = subprocess.check_output([sys.executable, "-c", code], cwd=ROOT, env=environment, text=True)

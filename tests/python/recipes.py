@@ -15,6 +15,7 @@ import time
 import unittest
 
 from harness import REPOSITORY, acceptance
+from readme import SCRIPT
 
 EXAMPLES = REPOSITORY / "examples/python"
 FOLDER = pathlib.Path(sys.argv.pop(1)).absolute()
@@ -47,10 +48,9 @@ def run(*arguments):
 @acceptance
 class Recipes(unittest.TestCase):
     def test_the_readme_example_gains_20_points_in_10_minutes(self):
-        code = re.search(r"```python\n(import itertools.*?)```", (REPOSITORY / "README.md").read_text(), re.DOTALL)[1]
-        self.assertLessEqual(len(code.splitlines()), 15)
+        self.assertLessEqual(len(SCRIPT.splitlines()), 15)
         begun = time.monotonic()
-        before, after = map(float, re.findall(r"reward=([\d.]+)", run("-c", code)))
+        before, after = map(float, re.findall(r"reward=([\d.]+)", run("-c", SCRIPT)))
         self.assertGreaterEqual(after - before, 0.2)
         self.assertLess(time.monotonic() - begun, 600)
 

@@ -1,4 +1,4 @@
-"""The README's script with SmolLM2 runs again, is interrupted, and is resumed from a new process.
+"""The README's script with LoRA runs again, is interrupted, and is resumed from a new process.
 
 Run this with the Python that has the wheel. STARLING_TEST_PYTHON_ENGINE is a Python with transformers.
 """
@@ -6,17 +6,16 @@ Run this with the Python that has the wheel. STARLING_TEST_PYTHON_ENGINE is a Py
 import json
 import os
 import pathlib
-import re
 import signal
 import subprocess
 import sys
 import tempfile
 import unittest
 
-from harness import REPOSITORY, acceptance
+from harness import acceptance
+from readme import LORA_SCRIPT
 
-(README_SCRIPT,) = re.findall(r"^```python\n(import itertools.*?)^```", (REPOSITORY / "README.md").read_text(), re.DOTALL | re.MULTILINE)
-DEFINITIONS = README_SCRIPT.partition("job = starling.train")[0]
+DEFINITIONS = LORA_SCRIPT.partition("job = starling.train")[0]
 SCORES = """
 import json
 print(json.dumps([(it.reward, it.metrics["heldout_greedy/tasks"]) for it in job.evaluations]))
@@ -60,7 +59,7 @@ class SecondRun(unittest.TestCase):
         directory = tempfile.TemporaryDirectory()
         self.addCleanup(directory.cleanup)
         self.root = pathlib.Path(directory.name)
-        script = README_SCRIPT.replace('"samples": 300', '"samples": 300, "greedy": 300') + SCORES
+        script = LORA_SCRIPT.replace('"samples": 300', '"samples": 300, "greedy": 300') + SCORES
         first = self.result(self.start(script))
 
         script, before = script.replace("3e-4", "2e-4"), self.data_bytes()

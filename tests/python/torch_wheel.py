@@ -3,7 +3,6 @@
 import json
 import pathlib
 import random
-import re
 import subprocess
 import sys
 import tempfile
@@ -11,8 +10,8 @@ import unittest
 import urllib.request
 
 import starling
+from readme import LORA_SCRIPT
 
-README = (pathlib.Path(__file__).parents[2] / "README.md").read_text()
 SUBJECTS = ["My neighbour", "The teacher", "A child", "Her brother", "The old man", "Our doctor", "The farmer", "A tourist"]
 ACTIONS = ["bought", "counted", "found", "ordered", "carried", "lost", "sold", "needed"]
 TIMES = ["Yesterday", "On Monday", "Last year", "This morning", "In May", "At noon"]
@@ -59,10 +58,10 @@ class RealModels(unittest.TestCase):
             self.assertGreater(last, first + 0.2)
 
     def test_the_readmes_script_gains_as_much_as_with_the_built_in_engine(self):
-        script, gains = re.search(r"## Train a real model.*?```python\n(.*?)```", README, re.DOTALL)[1], {}
+        gains = {}
         for engine in ("builtin", "torch"):
             options = f"data={engine!r}, node_options=['--engine', {engine!r}], steps="
-            own = script.replace("steps=", options).replace('"trained"', f'"trained-{engine}"')
+            own = LORA_SCRIPT.replace("steps=", options).replace('"trained"', f'"trained-{engine}"')
             done = self.run_script(own + "print([it.reward for it in job.evaluations])")
             first, *_, last = json.loads(done.stdout.splitlines()[-1])
             self.assertEqual("samples and trains with PyTorch" in done.stderr, engine == "torch")
