@@ -41,7 +41,7 @@ pub struct BranchSummary {
     pub roster: Roster,
     /// The jobs in the order of submission.
     pub jobs: Vec<(JobId, JobProgress)>,
-    /// The newest runs that are over, as many as [`RUNS_LEN_BYTES_MAX`] allows.
+    /// The newest runs that are over, as many as `RUNS_LEN_BYTES_MAX` allows.
     pub ended_runs: Vec<CarriedRun>,
     /// The numbers of the versions that are the starts of jobs, and no steps.
     pub restarts: Vec<u64>,
