@@ -263,8 +263,7 @@ impl Lease<'_> {
 }
 
 /// The end of an untrusted node's lease is part of its episode's id: eight random bytes, the end in seconds, and a
-/// checksum of both. Every signature over a lease covers the id, and clients of older releases pass it on unchanged,
-/// whereas they would drop a new field.
+/// checksum of both. Every signature over a lease covers the id, and with it that end.
 impl EpisodeId {
     /// This id for a lease that ends at `end`, by the leader's clock, or within the second after it.
     #[must_use]

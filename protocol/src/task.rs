@@ -8,8 +8,7 @@ use std::collections::VecDeque;
 
 /// Longest task line in bytes.
 pub const TASK_LINE_LEN_BYTES_MAX: usize = 64 << 20;
-/// Longest line that travels in an assignment, and the longest that release 0.2.0 reads. The holder of a lease fetches
-/// a longer one from the leader.
+/// Longest line that travels in an assignment. The holder of a lease fetches a longer one from the leader.
 pub const TASK_LINE_INLINE_BYTES_MAX: usize = 64 << 10;
 /// Longest task set in bytes. Its manifest takes 1 MiB of the job's entry in the log, which may have 4 MiB.
 pub const TASK_SET_LEN_BYTES_MAX: u64 = 32 << 30;

@@ -28,10 +28,9 @@ const RELAYS_MAX: usize = 2;
 const REFUSED_FOR: Duration = Duration::from_secs(5);
 /// A relay that has not answered by then gets company.
 const RESERVE_LIMIT: Duration = Duration::from_secs(5);
-/// Ages at which a reservation is not being renewed, see [`Reservation::may_end`]. Renewal comes after 45 minutes at a
-/// relay of an older release, and else after 18 hours or more, depending on the two clocks.
-const UNTOUCHED: [Range<Duration>; 2] =
-    [Duration::from_secs(2)..Duration::from_mins(40), Duration::from_hours(1)..Duration::from_hours(17)];
+/// Ages at which a reservation is not being renewed, see [`Reservation::may_end`]. Renewal comes after 18 hours or more,
+/// depending on the two clocks.
+const UNTOUCHED: Range<Duration> = Duration::from_secs(2)..Duration::from_hours(17);
 /// A node says that it lacks a relay after this time: it takes a moment to hear from its peers who relays.
 const LACK_AFTER: Duration = Duration::from_secs(3);
 /// A connected peer is not dialled at its own addresses more often than this.
@@ -86,7 +85,7 @@ impl Reservation {
     /// Whether it may be given back. libp2p's client panics if the relay agrees to what was given back meanwhile
     /// (libp2p-relay 0.22, `priv_client.rs`), so it must not be asked for or renewed at that time.
     fn may_end(&self, now: Instant) -> bool {
-        self.given.is_some_and(|at| UNTOUCHED.iter().any(|ages| ages.contains(&now.saturating_duration_since(at))))
+        self.given.is_some_and(|at| UNTOUCHED.contains(&now.saturating_duration_since(at)))
     }
 }
 
@@ -462,8 +461,8 @@ mod tests {
         let now = Instant::now();
         let reservation = Reservation { relay: NodeId([1; 32]), since: now, given: Some(now) };
         let may_end = |minutes| reservation.may_end(now + Duration::from_mins(minutes));
-        assert_eq!([0, 45, 18 * 60, 36 * 60].map(may_end), [false; 4]);
-        assert_eq!([1, 3 * 60].map(may_end), [true; 2]);
+        assert_eq!([0, 18 * 60, 36 * 60].map(may_end), [false; 3]);
+        assert_eq!([1, 45, 3 * 60].map(may_end), [true; 3]);
     }
 
     #[test]

@@ -116,7 +116,7 @@ fn engines(history: &JobHistory) -> Option<Note> {
     (!samplers.is_empty()).then(|| Note { tone: Tone::Holds, head: "Engines.".into(), text })
 }
 
-/// The share of episodes with a truncated completion in words, if it is large enough to matter. Leaders of older releases
+/// The share of episodes with a truncated completion in words, if it is large enough to matter. Steps of older releases
 /// count only completions.
 pub(crate) fn truncated(episodes: Option<&EpisodeStats>, completions: Option<&RolloutStats>) -> Option<String> {
     let share = episodes.map(EpisodeStats::truncated_fraction).or(completions.map(|stats| stats.truncated_fraction))?;

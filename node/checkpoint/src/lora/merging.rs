@@ -14,8 +14,8 @@ use crate::tensor_files::{Dtype, TensorFiles};
 /// The precision of merged weights.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MergePrecision {
-    /// Every tensor gets the type that the adapters' description names. Release 0.2.0 merges so, and checks the hash
-    /// of the result.
+    /// Every tensor gets the type that the adapters' description names. Stored steps of release 0.2.0 name the hash
+    /// of that result.
     Described,
     /// Every tensor keeps the type that it has in the base.
     Base,

@@ -1,8 +1,7 @@
 //! Rollouts that the ledger has dealt with, and that no step has consumed.
 //!
-//! No step ever consumes the rollouts of evaluations or those that came too late, and replicas of release 0.5.0 list
-//! them until the job ends. The leader must not fetch them again each time. It keeps the recent ids in memory, and older
-//! ones in its store.
+//! No step ever consumes the rollouts of evaluations or those that came too late, and replicas may list them again.
+//! The leader must not fetch them each time. It keeps the recent ids in memory, and older ones in its store.
 
 use super::Leader;
 use crate::runtime::{Stopped, blocking};

@@ -329,7 +329,7 @@ pub fn numeric_class(device: &ComputeDevice, format: WeightFormat, dtype: Weight
             format!("vulkan-{format}{kv}-{fingerprint:08x}{}", if batch_invariant { "" } else { "-batch-dependent" })
         }
         None if device.tensors.is_cpu() => {
-            // Release 0.2.0, whose classes have no `v2`, adds in another order.
+            // The number after `v` changes with the order in which the kernels add.
             let dot = if Arithmetic::of(dtype) == Arithmetic::F32 { "" } else { "bf16" };
             format!("cpu-{format}-v2-{}{dot}", simd_level().name())
         }
