@@ -1,5 +1,7 @@
 //! A line of a task set as JSON.
 
+use serde::de::{MapAccess, Visitor};
+use serde::{Deserialize, Deserializer};
 use serde_json::value::RawValue;
 use std::collections::BTreeMap;
 
@@ -41,13 +43,42 @@ pub enum TaskIdError {
 /// [`TaskIdError`]
 pub fn task_id(line: &str) -> Result<String, TaskIdError> {
     let not_json = |cause| TaskIdError::Json { line: line.to_owned(), cause };
-    let columns =
-        columns(line).map_err(|cause| if cause.is_data() { TaskIdError::NotAnObject } else { not_json(cause) })?;
-    let id = columns.iter().find(|(name, _)| name == "id").ok_or(TaskIdError::Missing)?.1.get();
+    let mut parser = serde_json::Deserializer::from_str(line);
+    let id = parser.deserialize_map(LastId).and_then(|id| parser.end().map(|()| id));
+    let id = id.map_err(|cause| if cause.is_data() { TaskIdError::NotAnObject } else { not_json(cause) })?;
+    let id = id.ok_or(TaskIdError::Missing)?.get();
     match serde_json::from_str(id) {
         Ok(serde_json::Value::String(id)) => Ok(id),
         Ok(serde_json::Value::Number(n)) => Ok(n.to_string()),
         _ => Err(TaskIdError::WrongType(id.to_owned())),
+    }
+}
+
+/// Finds an object's last `id`, as [`columns`] would, without allocating for each of a set's millions of rows.
+struct LastId;
+
+impl<'de> Visitor<'de> for LastId {
+    type Value = Option<&'de RawValue>;
+
+    fn expecting(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.write_str("an object")
+    }
+
+    fn visit_map<A: MapAccess<'de>>(self, mut row: A) -> Result<Self::Value, A::Error> {
+        #[derive(Deserialize)]
+        #[serde(field_identifier, rename_all = "lowercase")]
+        enum Column {
+            Id,
+            #[serde(other)]
+            Other,
+        }
+        let mut id = None;
+        while let Some((column, value)) = row.next_entry()? {
+            if let Column::Id = column {
+                id = Some(value);
+            }
+        }
+        Ok(id)
     }
 }
 
@@ -60,4 +91,24 @@ pub fn columns(line: &str) -> serde_json::Result<Vec<(String, &RawValue)>> {
     // The values are slices of the line.
     columns.sort_unstable_by_key(|(_, value)| value.get().as_ptr());
     Ok(columns)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_id_is_the_last_column_of_that_name_in_a_whole_object() {
+        for (line, expected) in [
+            (r#"{"a":{"id":1},"ID":2,"id":"x"}"#, "x"),
+            (r#"{"id":"x","\u0069d":7}"#, "7"),
+            (r#"{"a":{"id":1}}"#, "field `id`: missing"),
+            (r#"{"id":null}"#, "field `id`: expected a string or a number, got null"),
+            (r#"["x"]"#, "expected a JSON object"),
+            (r#"{"id":1} 2"#, r#"expected a JSON object: trailing characters at column 10, got "2""#),
+            (r#"{"id":1,"a":NaN}"#, r#"expected a JSON object: expected value at column 13, got "NaN}""#),
+        ] {
+            assert_eq!(task_id(line).unwrap_or_else(|error| error.to_string()), expected, "{line}");
+        }
+    }
 }

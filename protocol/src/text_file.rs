@@ -109,8 +109,8 @@ impl Decoder {
         let mut text = String::with_capacity(room.unwrap_or_default());
         let (outcome, read) = self.decoder.decode_to_string_without_replacement(block, &mut text, is_last);
         let text = self.with_plain_line_ends(text);
-        let nul = text.find('\0');
-        self.line += text[..nul.unwrap_or(text.len())].matches('\n').count();
+        let nul = memchr::memchr(0, text.as_bytes());
+        self.line += memchr::memchr_iter(b'\n', &text.as_bytes()[..nul.unwrap_or(text.len())]).count();
         self.tail = [&self.tail[self.tail.len().saturating_sub(3)..], &block[read.saturating_sub(8)..read]].concat();
         let line = self.line;
         match (nul, outcome) {
@@ -132,7 +132,7 @@ impl Decoder {
         carried.into_iter().for_each(|c| text.insert(0, c));
         // Files that were joined into one have a byte order mark each.
         for end in ["\r\n", "\r", "\n\u{feff}"] {
-            if text.contains(end) {
+            if memchr::memmem::find(text.as_bytes(), end.as_bytes()).is_some() {
                 text = text.replace(end, "\n");
             }
         }

@@ -2,6 +2,7 @@
 
 use crate::blobs::{BlobError, Blobs};
 use crate::runtime::{Stopped, blocking};
+use futures::future::join;
 use parking_lot::Mutex;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Content, Manifest};
 use starling_protocol::task::{TaskIndex, TaskIndexer, TaskLine, TaskSetError};
@@ -86,9 +87,16 @@ impl TaskReader {
         }
         self.blobs.hold(set, peers).await?;
         let mut indexer = Box::new(TaskIndexer::new(starling_protocol::task_line::task_id));
-        for chunk in (0..).map_while(|number| chunk_of(set, number)) {
-            let bytes = self.chunk(&chunk, || peers.to_vec()).await?;
-            indexer = blocking(move || indexer.add_chunk(&bytes).map(|()| indexer)).await??;
+        let read = async |number| match chunk_of(set, number) {
+            Some(chunk) => self.chunk(&chunk, || peers.to_vec()).await.map(Some),
+            None => Ok(None),
+        };
+        let (mut next, mut number) = (read(0).await?, 0);
+        while let Some(bytes) = next {
+            number += 1;
+            let (added, following) =
+                join(blocking(move || indexer.add_chunk(&bytes).map(|()| indexer)), read(number)).await;
+            (indexer, next) = (added??, following?);
         }
         let (found, index) = blocking(move || indexer.finish()).await??;
         if found == *set { Ok(index) } else { Err(TaskReadError::OtherBytes) }

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
-/// Longest set that release 0.2.0 takes with a job. Its leaders read a set whole.
+/// Longest set that a leader reads whole, which gives the mesh one more copy of it.
 const UNINDEXED_LEN_BYTES_MAX: u64 = 256 << 20;
 /// White space around a line that is kept until the line ends.
 const PADDING_LEN_BYTES_MAX: usize = 1 << 20;
@@ -78,7 +78,7 @@ impl TaskIndex {
         self.line_lens().any(|len_bytes| len_bytes > TASK_LINE_INLINE_BYTES_MAX)
     }
 
-    /// Whether a job has to name this index of `set`. Leaders of all releases read smaller sets without one.
+    /// Whether a job has to name this index of `set`. A leader indexes a smaller set itself.
     #[must_use]
     pub fn is_needed_for(&self, set: &Manifest) -> bool {
         set.len_bytes > UNINDEXED_LEN_BYTES_MAX || self.has_long_lines()
@@ -114,7 +114,7 @@ pub struct TaskIndexer<E> {
     id_of: fn(&str) -> Result<String, E>,
     index: TaskIndex,
     /// The line of each id, by half of the id's hash.
-    lines_of_ids: BTreeMap<[u8; 16], usize>,
+    lines_of_ids: BTreeMap<u128, usize>,
     /// Complete lines so far.
     lines: usize,
     /// The line that is not complete yet, or its start if it is too long, with its offset and its whole length.
@@ -188,8 +188,8 @@ impl<E: Display> TaskIndexer<E> {
                 let reason = format!("field `id`: expected 1 to {NAME_LEN_BYTES_MAX} bytes, got {}", id.len());
                 return Err(TaskSetError::BadLine { line, reason });
             }
-            let hash = Hash::of(id.as_bytes()).0;
-            if let Some(first) = self.lines_of_ids.insert(std::array::from_fn(|i| hash[i]), line) {
+            let hash = u128::from_le_bytes(Hash::of(id.as_bytes()).0.as_chunks().0[0]);
+            if let Some(first) = self.lines_of_ids.insert(hash, line) {
                 return Err(TaskSetError::DuplicateId { line, first, id });
             }
             if self.index.len() >= TASKS_MAX {
@@ -250,7 +250,7 @@ mod tests {
     }
 
     #[test]
-    fn only_sets_beyond_the_former_limits_need_an_index() {
+    fn only_large_sets_and_those_with_long_lines_need_an_index() {
         let line = |len: usize| [&b"id=a "[..], &vec![b'x'; len - 5]].concat();
         for (len, is_needed) in [(TASK_LINE_INLINE_BYTES_MAX, false), (TASK_LINE_INLINE_BYTES_MAX + 1, true)] {
             let (manifest, index) = index_in(&line(len), 1 << 20).unwrap();

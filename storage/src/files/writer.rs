@@ -75,9 +75,20 @@ impl FilesWriter {
     fn write_chunk(&mut self) -> Result<(), StoreError> {
         if let Some(file) = self.files.last_mut().filter(|_| !self.chunk.is_empty()) {
             let (name, offset, bytes) = (&file.temporary, offset_of(file.chunks.len()), &self.chunk);
-            self.store.change_file(FileOp::Write { name, offset, bytes })?;
-            file.whole.update(bytes);
-            file.chunks.push(Hash::of(bytes));
+            let write = || self.store.change_file(FileOp::Write { name, offset, bytes });
+            let mut hash = || {
+                file.whole.update(bytes);
+                file.chunks.push(Hash::of(bytes));
+            };
+            // Hashing takes as long as writing. A thread pays off only for a whole chunk.
+            std::thread::scope(|scope| {
+                if bytes.len() == CHUNK_LEN_BYTES {
+                    drop(scope.spawn(hash))
+                } else {
+                    hash()
+                }
+                write()
+            })?;
             file.len_bytes += bytes.len() as u64;
         }
         self.chunk.clear();

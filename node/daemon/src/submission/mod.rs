@@ -47,8 +47,9 @@ use std::time::Duration;
 use task_sets::Indexes;
 
 /// Number of attempts at a request that needs the leader, with a pause in between: a new group elects its leader first,
-/// which takes an election timeout or two.
-const LEADER_TRIES: usize = 20;
+/// which takes an election timeout or two. The first pauses are shorter, because a lone server elects itself at once.
+const LEADER_TRIES: u32 = 27;
+const FIRST_LEADER_PAUSE: Duration = Duration::from_millis(5);
 const LEADER_PAUSE: Duration = Duration::from_millis(500);
 /// How long a job waits for its model's `config.json` only to have the architecture checked.
 const CONFIG_WITHIN: Duration = Duration::from_secs(2);
@@ -356,12 +357,12 @@ pub(crate) async fn with_leader<T, F: Future<Output = Result<T, String>>>(
     work: impl Fn() -> F,
 ) -> Result<T, AdminError> {
     let mut message = String::new();
-    for _ in 0..LEADER_TRIES {
+    for tries in 1..=LEADER_TRIES {
         match work().await {
             Ok(done) => return Ok(done),
             Err(e) => message = e,
         }
-        tokio::time::sleep(LEADER_PAUSE).await;
+        tokio::time::sleep(LEADER_PAUSE.min(FIRST_LEADER_PAUSE * tries.pow(2))).await;
     }
     Err(AdminError::failed(message))
 }

@@ -73,21 +73,23 @@ impl SetTokenizer {
         let index =
             runtime.block_on(reader.index(file, None, &[])).map_err(|e| AdminError::bad(format!("{name}: {e}")))?;
         let tasks = self.chosen(&index, rows);
-        let (mut findings, mut batch, mut batch_bytes, since) = (Findings::default(), Vec::new(), 0, Instant::now());
-        let finished = (1..).zip(&tasks).try_for_each(|(done, (task, is_measured))| {
+        let tokenize = |(task, _): &(Task<'_>, bool)| {
             let line =
                 runtime.block_on(reader.line(&Span::new(file, task.line), Vec::new)).map_err(AdminError::failed)?;
-            batch_bytes += line.len();
-            batch.push(((task.id, *is_measured), line));
+            let kind = if rows == Rows::Transcripts { "transcript" } else { "task" };
+            self.row(rows, &line).map_err(|e| AdminError::bad(format!("{name}: {kind} {}: {e}", task.id)))
+        };
+        let (mut findings, mut batch, mut batch_bytes, since) = (Findings::default(), Vec::new(), 0, Instant::now());
+        let finished = (1..).zip(&tasks).try_for_each(|(done, chosen)| {
+            batch_bytes += chosen.0.line.len_bytes as usize;
+            batch.push(chosen);
             let (threads, of) = (self.pool.current_num_threads(), tasks.len() as u64);
             if done < of && (batch_bytes < BATCH_BYTES * threads || batch.len() < threads) {
                 return Ok(());
             }
-            let results: Vec<_> =
-                self.pool.install(|| batch.par_iter().map(|(_, line)| self.row(rows, line)).collect());
-            for (((id, is_measured), _), result) in batch.drain(..).zip(results) {
-                let kind = if rows == Rows::Transcripts { "transcript" } else { "task" };
-                let (row, tokens) = result.map_err(|e| AdminError::bad(format!("{name}: {kind} {id}: {e}")))?;
+            let results: Vec<_> = self.pool.install(|| batch.par_iter().copied().map(tokenize).collect());
+            for (&(Task { id, .. }, is_measured), result) in batch.drain(..).zip(results) {
+                let (row, tokens) = result?;
                 findings.add(id, &row, tokens, is_measured);
                 if !row.sequences.is_empty() {
                     take(TokenizedTranscript { id: id.into(), sequences: row.sequences })?;

@@ -6,12 +6,14 @@ use super::{parquet, table};
 use crate::error::LineError;
 use crate::task_file::Sink;
 use anyhow::{Context, bail};
+use memchr::memmem::Finder;
 use serde_json::Value;
 use starling_protocol::task::TASK_LINE_LEN_BYTES_MAX;
 use starling_protocol::task_line::columns;
 use std::fmt::{Display, Write as _};
 use std::fs::File;
 use std::io::{Cursor, Read, Seek};
+use std::sync::LazyLock;
 
 /// Writes tasks as JSON lines. Each has the line number of its source, so that a later error names the right line.
 pub(super) struct TaskLines<'a, 'b> {
@@ -69,9 +71,10 @@ impl<'a, 'b> TaskLines<'a, 'b> {
         let comma = if rest.starts_with('}') { "" } else { "," };
         // Most files have no such column, and are not parsed again.
         let is_id = |at: usize| matches!(rest.as_bytes()[at + 2..], [b'D' | b'd', b'"', ..]);
-        let row = memchr::memmem::find_iter(rest.as_bytes(), b"\"I").any(is_id).then(|| columns(object)).transpose()?;
+        static CAPITAL_I: LazyLock<Finder<'_>> = LazyLock::new(|| Finder::new("\"I"));
+        let row = CAPITAL_I.find_iter(rest.as_bytes()).any(is_id).then(|| columns(object)).transpose()?;
         let id = row.into_iter().flatten().find_map(|(name, value)| id_in(&name, &value));
-        let task = format!("{{\"id\":{}{comma}{rest}", id.unwrap_or_else(|| self.name()));
+        let task = ["{\"id\":", &id.unwrap_or_else(|| self.name()), comma, rest].concat();
         self.add(line, &task)
     }
 }

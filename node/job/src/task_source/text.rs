@@ -41,16 +41,17 @@ impl<'a> Text<'a> {
     }
 
     pub(super) fn consume(&mut self, len: usize) {
-        let part = &self.decoded[self.consumed..self.consumed + len];
-        self.line += part.matches('\n').count();
-        self.column = part.rfind('\n').map_or(self.column + len, |at| len - at - 1);
+        self.column += len;
+        for at in memchr::memchr_iter(b'\n', &self.decoded.as_bytes()[self.consumed..][..len]) {
+            (self.line, self.column) = (self.line + 1, len - at - 1);
+        }
         self.consumed += len;
     }
 
     /// Adds a block to [`Self::rest`]; `false` at the end of the file.
     pub(super) fn read_more(&mut self) -> anyhow::Result<bool> {
         let Some(mut decoder) = self.decoder.take() else { return Ok(false) };
-        let mut bytes = Vec::new();
+        let mut bytes = Vec::with_capacity(self.block_len);
         let is_last = self.source.by_ref().take(self.block_len as u64).read_to_end(&mut bytes)? < self.block_len;
         let block = decoder.decode(&bytes, is_last)?;
         self.decoder = (!is_last).then_some(decoder);
@@ -94,7 +95,7 @@ impl<'a> Text<'a> {
     pub(super) fn line_from(&mut self, start: usize, len_max: usize) -> anyhow::Result<Option<&str>> {
         let mut end = start;
         loop {
-            let found = self.rest()[end..].find('\n');
+            let found = memchr::memchr(b'\n', &self.rest().as_bytes()[end..]);
             end = found.map_or(self.rest().len(), |at| end + at);
             if end - start > len_max {
                 return Ok(None);
