@@ -124,17 +124,18 @@ class Waits:
         report("the same in an evaluation of 64 tasks", "calls", evaluation, "TRL", lambda: 8, "8")
 
     def model_import(self):
-        def submit():
+        def submit(count):
             with Pool() as pool:
                 data = pool.server("--election-timeout", "1s").data
-                return seconds(lambda: self.train(model=self.model, data=data))
+                return seconds(lambda: self.train(model=self.model, tasks=SUMS[:count], data=data))
 
         def copy():
             took = seconds(lambda: subprocess.run(["cp", "-rL", "--reflink=never", self.model, self.pool.root / "copy"], check=True))
             shutil.rmtree(self.pool.root / "copy")
             return took
 
-        report("importing SmolLM2-135M, with the submission", "s", submit, "`cp`", copy, "10 times")
+        for count in (8, len(SUMS)):
+            report(f"importing SmolLM2-135M, with {count:,} tasks", "s", functools.partial(submit, count), "`cp`", copy, "10 times")
 
     def script(self):
         def look() -> str:
