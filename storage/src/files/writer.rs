@@ -75,20 +75,22 @@ impl FilesWriter {
     fn write_chunk(&mut self) -> Result<(), StoreError> {
         if let Some(file) = self.files.last_mut().filter(|_| !self.chunk.is_empty()) {
             let (name, offset, bytes) = (&file.temporary, offset_of(file.chunks.len()), &self.chunk);
-            let write = || self.store.change_file(FileOp::Write { name, offset, bytes });
+            let mut whole = file.whole.clone();
             let mut hash = || {
-                file.whole.update(bytes);
-                file.chunks.push(Hash::of(bytes));
+                whole.update(bytes);
+                Hash::of(bytes)
             };
-            // Hashing takes as long as writing. A thread pays off only for a whole chunk.
-            std::thread::scope(|scope| {
-                if bytes.len() == CHUNK_LEN_BYTES {
-                    drop(scope.spawn(hash))
-                } else {
-                    hash()
-                }
-                write()
-            })?;
+            let write = || self.store.change_file(FileOp::Write { name, offset, bytes });
+            // Hashing takes as long as writing, but a thread pays off only for a whole chunk.
+            let chunk = match bytes.len() {
+                CHUNK_LEN_BYTES => std::thread::scope(|scope| {
+                    let hashing = scope.spawn(hash);
+                    write().map(|()| hashing.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic)))
+                }),
+                _ => write().map(|()| hash()),
+            }?;
+            file.whole = whole;
+            file.chunks.push(chunk);
             file.len_bytes += bytes.len() as u64;
         }
         self.chunk.clear();
