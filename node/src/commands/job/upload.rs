@@ -23,7 +23,9 @@ pub(super) async fn uploading(
 ) -> anyhow::Result<ReadJob> {
     let (sender, chunks) = mpsc::channel(CHUNKS_AHEAD);
     let uploads = tokio::spawn(upload_all(client.clone(), chunks));
-    let job = read(&mut move |chunk| Ok(tokio::task::block_in_place(|| sender.blocking_send(chunk.to_vec()))?)).await;
+    let mut send = move |chunk: &[u8]| Ok(tokio::task::block_in_place(|| sender.blocking_send(chunk.to_vec()))?);
+    let job = Box::pin(read(&mut send)).await;
+    drop(send);
     // The file that was being read is not at fault for a failed upload.
     uploads.await?.context("uploading the tasks")?;
     job.map_err(BadInput::wrap)
