@@ -264,10 +264,9 @@ fn hanging_agents_delay_a_step_by_no_more_than_the_timeout() {
             .replace("trained_share_min = 0.9", "");
         [1, 2, 3].map(|seed| outcome(&text, seed).throughput.unwrap().step_s).iter().sum::<f64>() / 3.0
     };
-    // The groups that stand in need about 13 s for the newest weights and their episodes, so no shorter timeout bounds the delay.
-    let [usual, hanging] = ["agent_hang = 0.0", "agent_hang = 0.01\nstraggler_timeout_s = 20"].map(step_s);
+    let [usual, hanging] = ["agent_hang = 0.0", "agent_hang = 0.01\nstraggler_timeout_s = 10"].map(step_s);
     eprintln!("a step takes {usual:.1} s, and {hanging:.1} s with hanging agents");
-    assert!(usual < hanging && hanging <= usual + 20.0);
+    assert!(usual < hanging && hanging <= usual + 10.0);
 }
 
 #[test]
