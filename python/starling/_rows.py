@@ -22,6 +22,7 @@ _ROWS_MAX = 30_000_000
 _LEN_BYTES_MAX = 32 << 30
 _FIRST_REPORT_AFTER_S = 3
 _BATCH_ROWS = 256
+_BUFFER_BYTES = 1 << 20
 _ENDLESS = "all rows are read before the job begins, so end an endless stream with `.take(n)` or `itertools.islice(rows, n)`"
 
 
@@ -49,21 +50,23 @@ def write_rows(rows: Iterable[Any], file: Path, argument: str, needs_prompt: boo
             raise ValueError(f"{place}: {error}") from None
 
     # `json.dumps` would make an encoder for each row.
-    encode = json.JSONEncoder(allow_nan=False).encode
+    encode = json.JSONEncoder(allow_nan=False, check_circular=False).encode
     begun, report_after_s, len_bytes = time.monotonic(), _FIRST_REPORT_AFTER_S, 0
-    with file.open("w", encoding="utf-8") as lines:
+    with file.open("w", buffering=_BUFFER_BYTES, encoding="utf-8") as lines:
         for index, row in enumerate(iterable(rows)):
             if index == _ROWS_MAX or len_bytes > _LEN_BYTES_MAX:
                 raise ValueError(f"{argument}: expected at most {_ROWS_MAX:,} rows and {_LEN_BYTES_MAX >> 30} GiB, got more; {_ENDLESS}")
             if time.monotonic() - begun > report_after_s:
                 report_after_s += min(report_after_s, 30)
                 notify(f"{argument}: read {index:,} " + (f"of {len(rows):,} rows" if isinstance(rows, Sized) else f"rows; {_ENDLESS}"))
-            if not isinstance(row, Mapping):
-                raise TypeError(f"{argument}, row {index}: expected a dict, got {row!r:.80}")
+            if type(row) is not dict:
+                if not isinstance(row, Mapping):
+                    raise TypeError(f"{argument}, row {index}: expected a dict, got {row!r:.80}")
+                row = dict(row)
             if needs_prompt and name_in(row, "prompt") not in row:
                 raise ValueError(f"{argument}, row {index}: expected a column `prompt`, got the columns {list(row)}")
             try:
-                line = encode(dict(row))
+                line = encode(row)
             except (TypeError, ValueError):
                 line = json.dumps({str(name): column(index, name, value) for name, value in row.items()})
             len_bytes += lines.write(line + "\n")
