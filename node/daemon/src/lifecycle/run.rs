@@ -391,7 +391,8 @@ async fn bring_one(
         return Ok(false);
     }
     arrivals.enter(model, Stage::Reading);
-    let new = NewModel::read(core, arrivals, model, path, quantize).await;
+    let source = StoredSource::of(vec![SourcePart::Path(std::path::absolute(path)?)], None);
+    let new = NewModel::read(core, arrivals, model, path, quantize, source).await;
     // Meanwhile gossip may have told of the mesh's models.
     if is_known() {
         return Ok(false);
@@ -401,7 +402,6 @@ async fn bring_one(
         ImportError::Failed(e) => e.context(format!("--model {}", path.display())),
     })?;
     arrivals.enter(model, Stage::Founding);
-    let new = new.with_source(StoredSource::of(vec![SourcePart::Path(std::path::absolute(path)?)], None).await);
     new.create(core, model).await.map_err(|e| anyhow!("--model {}: {e}", path.display()))?;
     Ok(true)
 }

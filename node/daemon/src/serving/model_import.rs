@@ -6,6 +6,7 @@ use super::model_loading::Arrivals;
 use super::origin::StoredOrigin;
 use super::source::StoredSource;
 use anyhow::{Context, ensure};
+use futures::future::join;
 use starling_api::checkpoint::write_file;
 use starling_api::types::jobs::{HubOrigin, Quantization};
 use starling_checkpoint::lora::{self, MergePrecision};
@@ -61,13 +62,15 @@ pub(crate) struct NewModel {
 
 impl NewModel {
     /// Streams a Hugging Face folder or a GGUF file into the store, and tells `arrivals` how far it is. A model that
-    /// does not fit on the disk or in the memory is refused before its weights are read.
+    /// does not fit on the disk or in the memory is refused before its weights are read. `source` runs beside the
+    /// writing, so that files which both read come from the disk once.
     pub(crate) async fn read(
         core: &NodeCore,
         arrivals: &Arrivals,
         model: &ModelName,
         path: &Path,
         quantize: Option<Quantization>,
+        source: impl Future<Output = Option<StoredSource>>,
     ) -> Result<Self, ImportError> {
         // A client leaves it to the servers to say what their engines take.
         let has_other_engine = !core.has(Role::Server) || core.hosting().capabilities().takes_other_architectures;
@@ -86,10 +89,11 @@ impl NewModel {
         let mut weights = core.blobs().writer();
         let (import, written) = (import.clone(), arrivals.count(model, len_bytes));
         let write = move || import.write(&mut weights, &written).map(|error| (weights, error));
-        match blocking(write).await.map_err(ImportError::failed)? {
+        let (outcome, source) = join(blocking(write), source).await;
+        match outcome.map_err(ImportError::failed)? {
             Ok((weights, quantization)) => {
                 quantization.iter().for_each(|error| tracing::info!(%model, "{error}"));
-                Ok(Self { quantization, ..Self::new(weights, small_files) })
+                Ok(Self { quantization, ..Self::new(weights, small_files) }.with_source(source))
             }
             Err(e @ CheckpointError::Write { .. }) => Err(ImportError::failed(e)),
             Err(e) => Err(ImportError::refused(path, e)),

@@ -119,8 +119,7 @@ impl<'a> JobModel<'a> {
     ) -> Result<(bool, Start), AdminError> {
         let (core, Self { field, name, .. }) = (&node.core, self);
         if !self.exists(node).await? {
-            let new = self.read(node, merged, remarks).await?;
-            let new = new.with_source(StoredSource::of(self.parts(), self.source.hub.clone()).await);
+            let new = self.read(node, merged, self.parts(), remarks).await?;
             return Ok((true, Start::Source(new.create(core, name).await.map_err(AdminError::failed)?)));
         }
         remarks.warnings.extend(self.check_quantization(node).await?);
@@ -132,7 +131,8 @@ impl<'a> JobModel<'a> {
                 "{field}: the mesh's {name} no longer has its first weights; name their directory"
             )));
         }
-        let (weights, files) = self.read(node, merged, remarks).await?.store(core).await.map_err(AdminError::failed)?;
+        let new = self.read(node, merged, Vec::new(), remarks).await?;
+        let (weights, files) = new.store(core).await.map_err(AdminError::failed)?;
         let of_mesh = with_leader(|| model_files::fetch(core, name)).await?;
         if let Some(file) = DEFINING_FILES.iter().find(|file| files.get(**file) != of_mesh.get(**file)) {
             return Err(AdminError::conflict(format!(
@@ -145,20 +145,31 @@ impl<'a> JobModel<'a> {
         Ok((false, if is_own_source { Start::Source(weights) } else { Start::Weights(weights.into()) }))
     }
 
-    async fn read(self, node: &Node, merged: WeightDtype, remarks: &mut Remarks) -> Result<NewModel, AdminError> {
+    /// The model records `parts` as its source.
+    async fn read(
+        self,
+        node: &Node,
+        merged: WeightDtype,
+        parts: Vec<SourcePart>,
+        remarks: &mut Remarks,
+    ) -> Result<NewModel, AdminError> {
         let (core, field, adapter) = (&node.core, self.field, self.adapter(merged).await?);
+        let source = StoredSource::of(parts, self.source.hub.clone());
         let new = match &self.source.path {
             Some(path) => {
                 super::paths::check_visible(&format!("{field}.path"), path)?;
                 let _told = node.arrivals.begin(self.name, path);
-                NewModel::read(core, &node.arrivals, self.name, path, self.source.quantize).await
+                NewModel::read(core, &node.arrivals, self.name, path, self.source.quantize, source).await
             }
             None if self.source.quantize.is_some() => {
                 return Err(AdminError::bad(format!(
                     "{field}.quantize: expected a `{field}.path` to quantize, got none"
                 )));
             }
-            None => NewModel::embedded(core).await,
+            None => {
+                let source = source.await;
+                NewModel::embedded(core).await.map(|new| new.with_source(source))
+            }
         };
         let refused = |key: &str, e| match e {
             ImportError::Refused(e) => AdminError::bad(format!("{field}.{key}: {e:#}")),
