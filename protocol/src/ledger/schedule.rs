@@ -100,9 +100,7 @@ impl Ledger {
     /// A group that is opened now, and is due in the step that follows from its rank.
     pub(super) fn new_group(&self, task: TaskRef, set: usize, position: u64, rank: u64) -> OpenGroup {
         let staleness_max = self.job.spec.staleness_max;
-        let earlier = self.groups.count_up_to_rank(set, rank) + self.orders[set].free().range(..rank).count();
-        // A group that may have to stand in for another must not wait for weights that its step does not need.
-        let mut groups_ahead = earlier.saturating_sub(self.stragglers.groups_past_timeout(set));
+        let mut groups_ahead = self.groups.count_up_to_rank(set, rank) + self.orders[set].free().range(..rank).count();
         let mut steps = self.version.steps();
         for counts in self.mix.coming_steps(&self.job).take(staleness_max as usize) {
             let Some(rest) = groups_ahead.checked_sub(counts[set] as usize) else { break };
@@ -155,19 +153,21 @@ impl Ledger {
             // The group that stands in for an overdue one may be overdue itself.
             while self.mark_awaited_groups_overdue() {}
         }
-        let overdue = || self.groups.values().filter(|group| group.is_overdue);
-        if overdue().next().is_some() {
-            // A stand-in is missing in a later step, whose replacement is sampled while this step trains.
-            let replaced = overdue().filter(|group| !self.groups.rules().is_whole(group)).count() as u64;
-            let needed = self.groups_beyond_depth(self.next_step().unopened).max(replaced);
-            self.stragglers.raise_spare_groups(needed);
+        if self.groups.values().any(|group| group.is_overdue) {
+            self.stragglers.raise_spare_groups(self.groups_beyond_depth(self.next_step().unopened));
         }
     }
 
     /// Returns whether it has marked any group.
     fn mark_awaited_groups_overdue(&mut self) -> bool {
         let mut overdue = self.next_step().awaited;
-        overdue.retain(|id| self.stragglers.is_past_timeout(self.now, &self.groups[*id]));
+        overdue.retain(|id| {
+            let group = &self.groups[*id];
+            self.now >= group.awaited_until
+                && group
+                    .begun_at
+                    .is_some_and(|begun_at| self.stragglers.is_group_overdue(self.now, group.set, begun_at))
+        });
         for id in &overdue {
             self.groups.update(*id, |group| group.is_overdue = true);
         }

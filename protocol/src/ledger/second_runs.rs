@@ -23,7 +23,6 @@ impl Ledger {
 
     /// Queues the episodes that delay the job and need another run.
     pub(super) fn find_stragglers(&mut self, now: Timestamp) {
-        self.stragglers.count_groups_past_timeout(now, &self.groups);
         let awaited = self.awaited_groups();
         let delays_job = |lease: &Lease| {
             lease.group().is_none_or(|id| awaited.contains(&id))

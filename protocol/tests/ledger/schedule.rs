@@ -74,38 +74,6 @@ fn an_episode_that_never_ends_delays_one_step_by_the_timeout_and_is_counted() {
 }
 
 #[test]
-fn a_group_that_has_stood_in_is_replaced_while_its_step_trains() {
-    let mut l = ledger(small(1));
-    let given = claim(&mut l, ALICE, 4);
-    end(&mut l, &given[1..]);
-    l.handle_timeout(Timestamp(60_000));
-    let batch = l.take_batch().unwrap();
-    let replacement = l.handle_claim(Timestamp(60_000), ALICE, 4, 0, &[]).assignments;
-    assert_eq!(replacement.len(), 2);
-    end(&mut l, &replacement);
-    l.handle_committed(batch.next, &batch.consumed());
-    assert_eq!(step(&mut l), Some(replacement[0].task.index));
-}
-
-#[test]
-fn a_group_that_may_stand_in_for_a_hanging_one_needs_no_new_weights() {
-    for (commit_ms, oldest) in [(59_000, 1), (62_000, 0)] {
-        let mut l = ledger(small(1));
-        let given = claim(&mut l, ALICE, 4);
-        l.handle_timeout(Timestamp(1000));
-        for a in &given[..3] {
-            let mut came = rollout(a, 1.0);
-            came.rollout.ended = Timestamp(1000);
-            assert_eq!(l.handle_rollout(came), Admission::Accepted);
-        }
-        l.handle_timeout(Timestamp(commit_ms));
-        assert!(step(&mut l).is_some());
-        let next = l.handle_claim(Timestamp(commit_ms), ALICE, 1, 0, &[]).assignments;
-        assert_eq!(next[0].oldest_version.steps(), oldest, "after {commit_ms} ms");
-    }
-}
-
-#[test]
 fn an_episode_that_is_lost_with_its_client_runs_once_more_with_its_seed() {
     let mut l = ledger(JobSpec { lease_ttl_ms: 1000, ..small(0) });
     let seeds = [0, 1000, 2000].map(|ms| l.handle_claim(Timestamp(ms), BOB, 1, 0, &[]).assignments[0].seed);

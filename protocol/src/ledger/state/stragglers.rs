@@ -1,6 +1,5 @@
 //! How long the episodes of each task set take, and so which running episodes are late.
 
-use super::groups::{Groups, OpenGroup};
 use super::leases::Lease;
 use crate::ids::{EpisodeId, NodeId};
 use crate::job::JobSpec;
@@ -61,8 +60,6 @@ pub(crate) struct Stragglers {
     lengths: Vec<EpisodeLength>,
     /// The episodes that needed a second run at the last search, with their clients, the longest-running first.
     queue: VecDeque<(NodeId, EpisodeId)>,
-    /// For each task set, the number of incomplete groups that were past the timeout at the last search.
-    groups_past_timeout: Vec<usize>,
     /// The time of the last commit or evaluation, or else the first time that the ledger was given.
     trainer_idle_since: Option<Timestamp>,
     /// Groups beyond the usual quota, which stand in for overdue ones.
@@ -77,7 +74,6 @@ impl Stragglers {
             timeout: spec.straggler_timeout(),
             lengths: vec![EpisodeLength::default(); spec.tasks.len()],
             queue: VecDeque::new(),
-            groups_past_timeout: vec![0; spec.tasks.len()],
             trainer_idle_since: None,
             spare_groups: 0,
             spare_groups_max: 2 * u64::from(spec.groups_per_step),
@@ -148,25 +144,9 @@ impl Stragglers {
         may_not_have_begun || is_silent || age >= usual_length.saturating_mul(USUAL_LENGTHS_MAX)
     }
 
-    /// Whether the group has taken the usual time and the straggler timeout, and no agent of it is waited for.
-    pub(crate) fn is_past_timeout(&self, now: Timestamp, group: &OpenGroup) -> bool {
-        let allowed = self.usual_length(Some(group.set)).unwrap_or_default() + self.timeout;
-        now >= group.awaited_until && group.begun_at.is_some_and(|begun_at| now >= begun_at + allowed)
-    }
-
-    pub(crate) fn count_groups_past_timeout(&mut self, now: Timestamp, groups: &Groups) {
-        let mut counts = vec![0; self.lengths.len()];
-        // Until an episode of the set has ended, nothing says that another group would be quicker.
-        let is_running = |group: &&OpenGroup| !group.running.is_empty() && self.usual_length(Some(group.set)).is_some();
-        for group in groups.values().filter(is_running) {
-            counts[group.set] += usize::from(self.is_past_timeout(now, group));
-        }
-        self.groups_past_timeout = counts;
-    }
-
-    /// The number of the set's groups that a step will overtake unless they end before the trainer times out.
-    pub(crate) fn groups_past_timeout(&self, set: usize) -> usize {
-        self.groups_past_timeout[set]
+    /// Whether a group of this set that began at `begun_at` has taken the usual time and the straggler timeout.
+    pub(crate) fn is_group_overdue(&self, now: Timestamp, set: usize, begun_at: Timestamp) -> bool {
+        now >= begun_at + self.usual_length(Some(set)).unwrap_or_default() + self.timeout
     }
 
     pub(crate) fn set_queue(&mut self, queue: VecDeque<(NodeId, EpisodeId)>) {
