@@ -76,7 +76,9 @@ packages=(nftables iproute2 bubblewrap miniupnpd-nftables chromium qemu-user str
 programs=(ip tc nft bwrap miniupnpd chromium qemu-x86_64 strace openssl systemd-analyze)
 if ! type -P "${programs[@]}" >/dev/null &&
   command -v apt-get >/dev/null && [ "$(id -u)" -eq 0 ]; then
-  { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${packages[@]}"; } >/dev/null ||
+  # Otherwise apt would also upgrade the machine's systemd, and add about 90 packages with services such as Avahi and udev.
+  only_missing=(--no-install-recommends --no-upgrade)
+  { apt-get update -qq && DEBIAN_FRONTEND=noninteractive apt-get install -y -qq "${only_missing[@]}" "${packages[@]}"; } >/dev/null ||
     echo "test: could not install ${packages[*]}" >&2
 fi
 # promtool alone, without Prometheus' service.
