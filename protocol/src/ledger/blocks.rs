@@ -9,7 +9,7 @@ use super::Ledger;
 use super::claims::{CLAIM_TASKS_LEN_BYTES_MAX, Claimant};
 use super::state::leases::LeaseTarget;
 use crate::assignment::Assignment;
-use crate::ids::NodeId;
+use crate::ids::{EpisodeId, NodeId};
 use crate::time::Timestamp;
 use std::time::Duration;
 
@@ -62,11 +62,20 @@ impl Ledger {
         {
             let group = self.open_group(now);
             for _ in 0..group_size {
-                given.push(self.lease(now, Claimant::invited(client), LeaseTarget::Group(group)));
+                let assignment = self.lease(now, Claimant::invited(client), LeaseTarget::Group(group));
+                self.leases.set_in_block(assignment.episode, true);
+                given.push(assignment);
             }
             self.clients.grow_block(now, client, group_size as u64);
         }
         given
+    }
+
+    /// Notes that the client has begun an episode, which may have come from its block.
+    pub fn note_begun(&mut self, client: NodeId, episode: EpisodeId) {
+        if self.is_held(client, episode) {
+            self.leases.set_in_block(episode, false);
+        }
     }
 
     fn has_room_for_group_in_block(&self) -> bool {

@@ -153,8 +153,12 @@ impl Ledger {
             // The group that stands in for an overdue one may be overdue itself.
             while self.mark_awaited_groups_overdue() {}
         }
-        if self.groups.values().any(|group| group.is_overdue) {
-            self.stragglers.raise_spare_groups(self.groups_beyond_depth(self.next_step().unopened));
+        let overdue = || self.groups.values().filter(|group| group.is_overdue);
+        if overdue().next().is_some() {
+            // A stand-in is missing in a later step, whose replacement is sampled while this step trains.
+            let replaced = overdue().filter(|group| !self.groups.rules().is_whole(group)).count() as u64;
+            let needed = self.groups_beyond_depth(self.next_step().unopened).max(replaced);
+            self.stragglers.raise_spare_groups(needed);
         }
     }
 
@@ -177,7 +181,9 @@ impl Ledger {
     /// Drops a group that is too stale for any step.
     pub(super) fn give_up(&mut self, id: GroupId) {
         let Some(group) = self.groups.get(id) else { return };
-        let is_agent_running = |lease: &&Lease| !lease.is_untrusted() && !self.stragglers.is_abandoned(self.now, lease);
+        let is_agent_running = |lease: &&Lease| {
+            !lease.is_untrusted() && !lease.is_in_block && !self.stragglers.is_abandoned(self.now, lease)
+        };
         let leases = group.running.iter().filter_map(|episode| self.leases.get(*episode));
         let has_timed_out = leases.filter(is_agent_running).count() == self.group_size();
         let Some(group) = self.close_group(id) else { return };

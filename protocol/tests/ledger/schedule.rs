@@ -74,6 +74,50 @@ fn an_episode_that_never_ends_delays_one_step_by_the_timeout_and_is_counted() {
 }
 
 #[test]
+fn a_task_that_times_out_three_times_is_parked_unless_its_episodes_never_left_a_block() {
+    for has_begun in [true, false] {
+        let mut l = ledger(JobSpec { groups_per_step: 4, ..small(1) });
+        let (mut now_ms, mut held, mut turns) = (0, Vec::<Assignment>::new(), 0);
+        for _ in 0..12 {
+            let block = l.handle_reserve(Timestamp(now_ms), ALICE, 2, 0);
+            if held.first().is_none_or(|slow| slow.task == block[0].task) {
+                block.iter().filter(|_| has_begun).for_each(|a| l.note_begun(ALICE, a.episode));
+                (held, turns) = (block, turns + 1);
+            } else {
+                end(&mut l, &block);
+            }
+            while step(&mut l).is_none() {
+                now_ms += 61_000;
+                renew(&mut l, now_ms, ALICE, &[&held[0], &held[1]]);
+                l.handle_timeout(Timestamp(now_ms));
+                let others = l.handle_claim(Timestamp(now_ms), ALICE, 2, 0, &[]).assignments;
+                end(&mut l, &others);
+            }
+        }
+        let parked: Vec<_> = l.parked().map(|parked| &parked.task).collect();
+        if has_begun {
+            assert_eq!((parked, turns), (vec![&held[0].task.id], 3));
+        } else {
+            assert!(parked.is_empty() && turns > 3, "{parked:?} after {turns} turns");
+        }
+    }
+}
+
+#[test]
+fn a_group_that_has_stood_in_is_replaced_while_its_step_trains() {
+    let mut l = ledger(small(1));
+    let given = claim(&mut l, ALICE, 4);
+    end(&mut l, &given[1..]);
+    l.handle_timeout(Timestamp(60_000));
+    let batch = l.take_batch().unwrap();
+    let replacement = l.handle_claim(Timestamp(60_000), ALICE, 4, 0, &[]).assignments;
+    assert_eq!(replacement.len(), 2);
+    end(&mut l, &replacement);
+    l.handle_committed(batch.next, &batch.consumed());
+    assert_eq!(step(&mut l), Some(replacement[0].task.index));
+}
+
+#[test]
 fn an_episode_that_is_lost_with_its_client_runs_once_more_with_its_seed() {
     let mut l = ledger(JobSpec { lease_ttl_ms: 1000, ..small(0) });
     let seeds = [0, 1000, 2000].map(|ms| l.handle_claim(Timestamp(ms), BOB, 1, 0, &[]).assignments[0].seed);

@@ -126,6 +126,7 @@ impl Leader {
             }
         };
         running.iter().for_each(|lease| open.ledger.note_seed(lease.held.episode, lease.seed));
+        begun.iter().for_each(|episode| open.ledger.note_begun(from, *episode));
         if let Some(seconds) = claim.time_limit_s
             && self.context.services.groups.level_for(&self.model, from) >= Level::Invited
         {

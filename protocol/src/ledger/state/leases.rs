@@ -47,6 +47,8 @@ pub(crate) struct Lease {
     pub(crate) was_hedged: bool,
     /// The episode's other run, for as long as both go on.
     pub(crate) other_run: Option<EpisodeId>,
+    /// Whether the episode lies in its client's block, as far as the client's last claim tells.
+    pub(crate) is_in_block: bool,
     /// Whether a former leader gave the lease.
     pub(crate) is_adopted: bool,
     /// Whether an earlier run with this seed was lost.
@@ -70,6 +72,7 @@ impl Lease {
             seed: None,
             was_hedged: false,
             other_run: None,
+            is_in_block: false,
             is_adopted: false,
             repeats_lost_seed: false,
             has_failed: false,
@@ -185,6 +188,12 @@ impl Leases {
 
     pub(crate) fn renew(&mut self, episode: EpisodeId, now: Timestamp) {
         self.table.update(&episode, |lease| lease.renewed_at = now);
+    }
+
+    pub(crate) fn set_in_block(&mut self, episode: EpisodeId, is_in_block: bool) {
+        if self.get(episode).is_some_and(|lease| lease.is_in_block != is_in_block) {
+            self.table.update(&episode, |lease| lease.is_in_block = is_in_block);
+        }
     }
 
     pub(crate) fn await_until(&mut self, episode: EpisodeId, until: Timestamp) {
