@@ -56,6 +56,25 @@ class Columns(Case):
         with self.assertRaisesRegex(starling.Error, 'as Python prints them.*orient="records"'):
             self.train(tasks=[{"prompt": str(messages)}], reward=reward)
 
+    def test_rows_are_the_same_lines_from_a_list_and_from_a_stream_that_reuses_its_row(self):
+        def stream():
+            reused = {}
+            for row in rows:
+                reused.update(row)
+                yield reused
+
+        rows = [{"prompt": [{"a": '}, {"\n'}, {"b": number}], "value": 0.5} for number in range(200)]
+        rows[70]["value"] = float("nan")
+        expected = "".join(json.dumps(row) + "\n" for row in rows).replace("NaN", "null")
+        for source in (rows, stream()):
+            _rows.write_rows(source, self.out, "tasks", True)
+            self.assertEqual(self.out.read_text(), expected)
+        self.assert_told("tasks, row 70, column 'value': nan becomes None")
+        for row, message in [({"value": 1}, "row 150: expected a column `prompt`"), ({"prompt": rows}, "row 150, .* contains itself")]:
+            rows[150] = row
+            with self.assertRaisesRegex(ValueError, message):
+                _rows.write_rows(rows, self.out, "tasks", True)
+
     def test_an_endless_stream_is_named_and_ends_at_the_limit(self):
         endless = ({"prompt": str(time.sleep(0.01))} for _ in itertools.count())
         limits = mock.patch.multiple(_rows, _ROWS_MAX=30, _FIRST_REPORT_AFTER_S=0.1)
