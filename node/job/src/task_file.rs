@@ -2,7 +2,7 @@
 
 use crate::task_source::TaskSource;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
-use starling_protocol::task::{TaskIndexer, TaskSetError};
+use starling_protocol::task::{TaskIndex, TaskIndexer, TaskSetError};
 use std::path::Path;
 
 /// Takes the bytes of task sets, a part at a time.
@@ -13,6 +13,8 @@ pub type Sink<'a> = dyn FnMut(&[u8]) -> anyhow::Result<()> + Send + 'a;
 pub(crate) struct TaskFile {
     pub(crate) manifest: Manifest,
     pub(crate) tasks: usize,
+    /// Its index, if its chunks were passed on.
+    pub(crate) index: Option<TaskIndex>,
     /// The line of its first task.
     pub(crate) first: String,
     /// The whole set, unless its chunks were passed on.
@@ -93,7 +95,8 @@ impl Chunks<'_, '_> {
             Some(upload) => upload(&self.chunk).map(|()| None)?,
             None => Some(String::from_utf8([self.kept, self.chunk].concat())?),
         };
-        Ok(TaskFile { manifest, tasks: index.len() as usize, first: String::from_utf8(self.first)?, text, dataset })
+        let (tasks, index) = (index.len() as usize, text.is_none().then_some(index));
+        Ok(TaskFile { manifest, tasks, index, first: String::from_utf8(self.first)?, text, dataset })
     }
 }
 
@@ -131,6 +134,7 @@ mod tests {
             let whole = came.concat();
             assert!(Manifest::chunks_of(&whole).eq(came.iter().map(Vec::as_slice)), "{name}");
             assert_eq!((file.manifest, file.tasks, file.text), (Manifest::of(&whole), 3000, None), "{name}");
+            assert_eq!(file.index.and_then(|index| Some(index.get(2999)?.id.to_owned())).as_deref(), Some("t2999"));
             let read = serde_json::Deserializer::from_slice(&whole).into_iter::<Value>().map(Result::unwrap);
             assert!(read.eq(objects.iter().cloned()), "{name}");
             assert_eq!(serde_json::from_str::<Value>(&file.first).unwrap(), objects[0], "{name}");

@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use starling_protocol::control::{EvaluationCompleted, JobEnd};
 use starling_protocol::job::JobSpec;
+use starling_protocol::manifest::Manifest;
 use starling_protocol::resume::Resumed;
 use starling_protocol::run::RunStep;
 use starling_protocol::script::ScriptSettings;
@@ -348,6 +349,10 @@ pub struct Submission {
     pub spec: JobSpec,
     /// Contents of the task files, JSON lines, but for those whose chunks were uploaded before.
     pub files: Vec<String>,
+    /// The uploaded indexes of sets that the `starling` program has checked, by the sets' hashes. The node reads and checks
+    /// all other sets itself, so other clients leave this out.
+    #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
+    pub indexes: BTreeMap<Hash, Manifest>,
     /// The file names no learning rate, so the node, which knows the model, chooses it.
     #[serde(default)]
     pub chooses_learning_rate: bool,
@@ -409,6 +414,7 @@ impl Submission {
             model,
             spec,
             files: Vec::new(),
+            indexes: BTreeMap::new(),
             chooses_learning_rate: false,
             chooses_lora_targets: false,
             pool_staleness_max: None,

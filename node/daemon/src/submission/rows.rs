@@ -3,7 +3,7 @@
 
 use super::job_models::JobModel;
 use super::requests;
-use super::task_sets::Indexes;
+use super::task_sets::{Indexes, uploaded_indexes};
 use super::tokenizer::{Rows, SetTokenizer};
 use crate::error::AdminError;
 use crate::node::Node;
@@ -14,7 +14,7 @@ use starling_core::runtime::blocking;
 use starling_gateway::text::{ChatFormat, TemplateProblem};
 use starling_protocol::job::JobSpec;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
-use starling_protocol::task::TaskIndexer;
+use starling_protocol::task::{TaskIndex, TaskIndexer};
 use starling_protocol::transcript::TokenSequence;
 use starling_storage::Durability;
 use starling_storage::blobs::put_blob;
@@ -32,31 +32,32 @@ pub(super) struct Tokenized {
     pub(super) submission: Submission,
     pub(super) warnings: Vec<String>,
     pub(super) notes: Vec<String>,
-    /// Those of the sets that were read, by the sets' hashes.
+    /// Those that were uploaded and those of the sets that were read, by the sets' hashes.
     pub(super) indexes: Indexes,
 }
 
 /// Stores the job's sets, tokenizes its transcripts, and checks its prompts if it asks for that.
 pub(super) async fn prepare(node: &Node, mut s: Submission) -> Result<Tokenized, AdminError> {
-    store_files(node, &mut s).await?;
+    let mut indexes = receive_files(node, &mut s).await?;
     let (mut warnings, mut unlike_trl, checks_prompts) = (Vec::new(), Vec::new(), s.check_prompts);
     if !s.spec.supervised && s.warm_start.is_none() && !checks_prompts {
         let warnings = check_template(node, &s).await?;
-        return Ok(Tokenized { submission: s, warnings, notes: Vec::new(), indexes: Indexes::new() });
+        return Ok(Tokenized { submission: s, warnings, notes: Vec::new(), indexes });
     }
     let (files, node) = (JobModel::trained(&s).small_files(node).await?, node.clone());
     let work = move || {
         let tokenizer = SetTokenizer::new(node, &files, requests::defaults(&s.spec))?;
         warnings.extend(check_format(&tokenizer.format, &s.spec)?);
-        let (mut indexes, mut longest) = (Indexes::new(), BTreeMap::new());
+        let mut longest = BTreeMap::new();
         for (name, file, is_supervised) in
             files_of(&mut s).filter(|(.., is_supervised)| *is_supervised || checks_prompts)
         {
+            let index = indexes.remove(&file.hash);
             let mut found = match is_supervised {
-                true => store_tokens(&tokenizer, &name, file)?,
+                true => store_tokens(&tokenizer, &name, file, index)?,
                 false => {
                     let longest = longest.entry(file.hash).or_insert(0);
-                    let (found, index) = tokenizer.run((&name, file), Rows::Prompts, |row| {
+                    let (found, index) = tokenizer.run((&name, file, index), Rows::Prompts, |row| {
                         *longest = row.sequences.iter().map(|it| it.tokens.len()).fold(*longest, usize::max);
                         Ok(())
                     })?;
@@ -138,7 +139,7 @@ pub(crate) async fn preview(
     }
     requests::check(&submission.spec)?;
     super::start::ModelChoice::of(&node, &mut submission).await?;
-    store_files(&node, &mut submission).await?;
+    let mut indexes = receive_files(&node, &mut submission).await?;
     let model = JobModel::trained(&submission);
     if model.exists(&node).await? {
         model.check_source(&node).await?;
@@ -151,7 +152,8 @@ pub(crate) async fn preview(
         let tasks = if submission.check_prompts { Rows::Prompts } else { Rows::Tasks };
         let sets = files_of(&mut submission).map(|(name, file, is_supervised)| {
             let mut first_rows = Vec::new();
-            let found = tokenizer.run((&name, file), if is_supervised { Rows::Transcripts } else { tasks }, |row| {
+            let kind = if is_supervised { Rows::Transcripts } else { tasks };
+            let found = tokenizer.run((&name, file, indexes.remove(&file.hash)), kind, |row| {
                 if first_rows.len() < rows {
                     let sequences = row.sequences.iter().map(|sequence| spans(&tokenizer.format, sequence)).collect();
                     first_rows.push(RowPreview { id: row.id, sequences });
@@ -168,11 +170,13 @@ pub(crate) async fn preview(
     blocking(work).await.map_err(AdminError::failed)?
 }
 
-async fn store_files(node: &Node, s: &mut Submission) -> Result<(), AdminError> {
+/// Stores the files that came with the submission, and returns the indexes that were uploaded for it.
+async fn receive_files(node: &Node, s: &mut Submission) -> Result<Indexes, AdminError> {
     for text in std::mem::take(&mut s.files) {
         node.core.blobs().put(text.into_bytes()).await.map_err(AdminError::failed)?;
     }
-    Ok(())
+    let sets: Vec<Manifest> = files_of(s).map(|(_, file, _)| file.clone()).collect();
+    uploaded_indexes(&node.core, &sets, &s.indexes).await
 }
 
 /// Each file of rows with its name, and whether it has transcripts.
@@ -187,13 +191,18 @@ fn files_of(s: &mut Submission) -> impl Iterator<Item = (String, &mut Manifest, 
 }
 
 /// Replaces the transcripts in `file` with their tokens.
-fn store_tokens(tokenizer: &SetTokenizer, name: &str, file: &mut Manifest) -> Result<SetPreview, AdminError> {
+fn store_tokens(
+    tokenizer: &SetTokenizer,
+    name: &str,
+    file: &mut Manifest,
+    index: Option<TaskIndex>,
+) -> Result<SetPreview, AdminError> {
     let (mut indexer, mut pending) = (TaskIndexer::new(starling_protocol::task_line::task_id), Vec::new());
     let mut store = |chunk: &[u8]| {
         indexer.add_chunk(chunk).map_err(|e| AdminError::bad(format!("{name}, as tokens: {e}")))?;
         put_blob(&**tokenizer.node.core.store(), chunk, Durability::Buffered).map_err(AdminError::failed)
     };
-    let (found, _) = tokenizer.run((name, file), Rows::Transcripts, |row| {
+    let (found, _) = tokenizer.run((name, file, index), Rows::Transcripts, |row| {
         serde_json::to_writer(&mut pending, &row).map_err(AdminError::failed)?;
         pending.push(b'\n');
         while pending.len() > CHUNK_LEN_BYTES {

@@ -29,6 +29,24 @@ pub(crate) async fn store_chunk(node: Node, chunk: Bytes) -> Result<StoredChunk,
     Ok(StoredChunk { hash: stored.map_err(AdminError::failed)? })
 }
 
+/// Reads the `uploaded` indexes of those `sets` that have one, and checks that these sets are here.
+pub(super) async fn uploaded_indexes(
+    core: &NodeCore,
+    sets: &[Manifest],
+    uploaded: &BTreeMap<Hash, Manifest>,
+) -> Result<Indexes, AdminError> {
+    let (reader, mut indexes) = (TaskReader::new(core.blobs().clone()), Indexes::new());
+    for (set, index) in sets.iter().filter_map(|set| Some((set, uploaded.get(&set.hash)?))) {
+        let read = async {
+            core.blobs().hold(set, &[]).await?;
+            reader.index(set, Some(index), &[]).await
+        };
+        let wrong = |error| AdminError::bad(format!("field `indexes`: the set with hash {}: {error}", set.hash));
+        indexes.insert(set.hash, read.await.map_err(wrong)?);
+    }
+    Ok(indexes)
+}
+
 /// Checks that every set of `spec` is here and is a task set, and adds the indexes that large sets need.
 /// Returns the manifests of all these, whose chunks are durable.
 pub(crate) async fn take(core: &NodeCore, spec: &mut JobSpec, read: &mut Indexes) -> Result<Vec<Manifest>, AdminError> {

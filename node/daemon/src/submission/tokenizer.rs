@@ -62,16 +62,16 @@ impl SetTokenizer {
         Ok(Self { node, format, estimates_lengths: false, tools: Vec::new(), defaults, pool })
     }
 
-    /// Hands each usable row of `file` to `take`, in order. Refuses a set without any.
+    /// Hands each usable row of `file` to `take`, in order. Refuses a set without any. Builds the `index` if there is none.
     pub(super) fn run(
         &self,
-        (name, file): (&str, &Manifest),
+        (name, file, index): (&str, &Manifest, Option<TaskIndex>),
         rows: Rows,
         mut take: impl FnMut(TokenizedTranscript) -> Result<(), AdminError>,
     ) -> Result<(SetPreview, TaskIndex), AdminError> {
         let (reader, runtime) = (TaskReader::new(self.node.core.blobs().clone()), Handle::current());
-        let index =
-            runtime.block_on(reader.index(file, None, &[])).map_err(|e| AdminError::bad(format!("{name}: {e}")))?;
+        let index = index.map_or_else(|| runtime.block_on(reader.index(file, None, &[])), Ok);
+        let index = index.map_err(|e| AdminError::bad(format!("{name}: {e}")))?;
         let tasks = self.chosen(&index, rows);
         let tokenize = |(task, _): &(Task<'_>, bool)| {
             let line =

@@ -11,15 +11,17 @@ use crate::task_source::TaskSource;
 use crate::task_source::dataset::{HELDOUT, TRAIN};
 use anyhow::{Context, bail, ensure};
 use starling_api::types::jobs::{ResumeRequest, Submission, WarmStart};
+use starling_protocol::Hash;
 use starling_protocol::algorithm::AlgorithmSpec;
 use starling_protocol::feedback::HELDOUT_SET;
 use starling_protocol::job::{
     CollectionRule, JobSpec, Sampling, Schedule, ScheduleShape, SetSettings, TaskSetSpec, TrainerSpec,
 };
 use starling_protocol::judge::Judging;
+use starling_protocol::manifest::Manifest;
 use starling_protocol::roster::Strangers;
 use starling_protocol::teacher::TeacherSpec;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 /// With one alpha, updates have the same size at all low ranks. Raising the rate instead also speeds up the matrix `A`, and
@@ -57,10 +59,22 @@ struct SetReader<'a, 'b> {
     has_steps: bool,
     /// The sets that travel with the job.
     files: Vec<String>,
+    /// The indexes of the other sets, by the sets' hashes.
+    indexes: BTreeMap<Hash, Manifest>,
     counts: Vec<TaskCount>,
 }
 
 impl SetReader<'_, '_> {
+    /// Reads one file. If its chunks are uploaded, so is its index, which spares the node a pass over all of them.
+    async fn read_file(&mut self, source: &TaskSource, splits: &[&str], id_of: LineCheck) -> anyhow::Result<TaskFile> {
+        let mut file = TaskFile::read(source, (self.base, splits, id_of), self.upload.as_deref_mut()).await?;
+        if let Some((index, upload)) = file.index.take().map(|index| index.to_bytes()).zip(self.upload.as_mut()) {
+            Manifest::chunks_of(&index).try_for_each(upload)?;
+            self.indexes.insert(file.manifest.hash, Manifest::of(&index));
+        }
+        Ok(file)
+    }
+
     /// The set with the job's settings, and its first line. `table` is the path of the set's table in the job.
     async fn read(
         &mut self,
@@ -75,18 +89,14 @@ impl SetReader<'_, '_> {
         let in_field = |key: &str, error| SourceError { field: format!("{table}.{key}"), error };
         let heldout = match heldout {
             Some(source) => {
-                let read = TaskFile::read(source, (self.base, HELDOUT, id_of), self.upload.as_deref_mut()).await;
-                Some(read.map_err(|error| in_field("heldout", error))?)
+                Some(self.read_file(source, HELDOUT, id_of).await.map_err(|error| in_field("heldout", error))?)
             }
             None => None,
         };
         let train = match &heldout {
             // A job without steps does not train, so its dataset may lack a split for training.
             Some(heldout) if !self.has_steps && is_one_source => TaskFile { text: None, ..heldout.clone() },
-            _ => {
-                let read = TaskFile::read(train, (self.base, TRAIN, id_of), self.upload.as_deref_mut()).await;
-                read.map_err(|error| in_field("train", error))?
-            }
+            _ => self.read_file(train, TRAIN, id_of).await.map_err(|error| in_field("train", error))?,
         };
         let datasets: BTreeSet<_> = heldout.iter().chain([&train]).filter_map(|file| file.dataset.clone()).collect();
         self.counts.push(TaskCount {
@@ -118,8 +128,8 @@ impl JobFile {
     pub async fn read_tasks(self, base: &Path, upload: Option<&mut Sink<'_>>) -> anyhow::Result<ReadJob> {
         let mut spec = self.without_tasks()?;
         let pool_staleness_max = self.pool_staleness_max();
-        let mut reader =
-            SetReader { base, upload, has_steps: self.steps > 0 || self.resume, files: Vec::new(), counts: Vec::new() };
+        let (files, indexes, counts) = Default::default();
+        let mut reader = SetReader { base, upload, has_steps: self.steps > 0 || self.resume, files, indexes, counts };
         let mut first_task = None;
         for t in match (&self.tasks, &self.transcripts) {
             (Some(TasksChoice::Sets(sets)), _) => sets.as_slice(),
@@ -203,6 +213,7 @@ impl JobFile {
             model,
             spec,
             files: reader.files,
+            indexes: reader.indexes,
             warm_start,
             teacher,
             share_gated_weights: self.share_gated_weights,
