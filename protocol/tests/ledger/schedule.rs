@@ -78,9 +78,11 @@ fn a_task_that_times_out_three_times_is_parked_unless_its_episodes_never_left_a_
     for has_begun in [true, false] {
         let mut l = ledger(JobSpec { groups_per_step: 4, ..small(1) });
         let (mut now_ms, mut held, mut turns) = (0, Vec::<Assignment>::new(), 0);
-        for _ in 0..12 {
+        while turns < 5 && l.parked().next().is_none() {
+            assert!(now_ms < 10_000_000, "the task has had {turns} turns");
             let block = l.handle_reserve(Timestamp(now_ms), ALICE, 2, 0);
-            if held.first().is_none_or(|slow| slow.task == block[0].task) {
+            // The seed tells a new attempt from the same task in a later pass.
+            if held.first().is_none_or(|slow| slow.environment_seed == block[0].environment_seed) {
                 block.iter().filter(|_| has_begun).for_each(|a| l.note_begun(ALICE, a.episode));
                 (held, turns) = (block, turns + 1);
             } else {
@@ -95,11 +97,7 @@ fn a_task_that_times_out_three_times_is_parked_unless_its_episodes_never_left_a_
             }
         }
         let parked: Vec<_> = l.parked().map(|parked| &parked.task).collect();
-        if has_begun {
-            assert_eq!((parked, turns), (vec![&held[0].task.id], 3));
-        } else {
-            assert!(parked.is_empty() && turns > 3, "{parked:?} after {turns} turns");
-        }
+        assert_eq!((parked, turns), if has_begun { (vec![&held[0].task.id], 3) } else { (Vec::new(), 5) });
     }
 }
 
