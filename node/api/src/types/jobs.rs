@@ -349,8 +349,8 @@ pub struct Submission {
     pub spec: JobSpec,
     /// Contents of the task files, JSON lines, but for those whose chunks were uploaded before.
     pub files: Vec<String>,
-    /// The uploaded indexes of sets that the `starling` program has checked, by the sets' hashes. The node reads and checks
-    /// all other sets itself, so other clients leave this out.
+    /// Only the `starling` program sets this. It maps the hash of each large task set that the program has checked to the
+    /// uploaded list of that set's ids and line offsets. The node reads and checks any other task set itself.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     pub indexes: BTreeMap<Hash, Manifest>,
     /// The file names no learning rate, so the node, which knows the model, chooses it.

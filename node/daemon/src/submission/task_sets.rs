@@ -41,7 +41,10 @@ pub(super) async fn uploaded_indexes(
             core.blobs().hold(set, &[]).await?;
             reader.index(set, Some(index), &[]).await
         };
-        let wrong = |error| AdminError::bad(format!("field `indexes`: the set with hash {}: {error}", set.hash));
+        let wrong = |error| {
+            let upload = format!("the task set with hash {} or its index", set.hash);
+            AdminError::bad(format!("field `indexes`: cannot read {upload} ({error}); submit the job again"))
+        };
         indexes.insert(set.hash, read.await.map_err(wrong)?);
     }
     Ok(indexes)
