@@ -89,6 +89,7 @@ fn a_task_that_times_out_three_times_is_parked_unless_its_episodes_never_left_a_
                 end(&mut l, &block);
             }
             while step(&mut l).is_none() {
+                assert!(now_ms < 10_000_000, "no batch is complete");
                 now_ms += 61_000;
                 renew(&mut l, now_ms, ALICE, &[&held[0], &held[1]]);
                 l.handle_timeout(Timestamp(now_ms));
