@@ -1,9 +1,14 @@
 //! A task set on its way into a submission: checked, and cut into chunks.
 
 use crate::task_source::TaskSource;
+use anyhow::Context;
 use starling_protocol::manifest::{CHUNK_LEN_BYTES, Manifest};
-use starling_protocol::task::{TaskIndex, TaskIndexer, TaskSetError};
+use starling_protocol::task::{TaskIndex, TaskIndexer};
 use std::path::Path;
+use std::sync::mpsc::{SyncSender, sync_channel};
+
+/// Chunks that wait for their check, which takes about as long as reading them and has a thread of its own.
+const CHUNKS_AHEAD: usize = 2;
 
 /// Takes the bytes of task sets, a part at a time.
 pub type Sink<'a> = dyn FnMut(&[u8]) -> anyhow::Result<()> + Send + 'a;
@@ -38,19 +43,32 @@ impl TaskFile {
         (base, splits, id_of): (&Path, &[&str], LineCheck),
         upload: Option<&mut Sink<'_>>,
     ) -> anyhow::Result<Self> {
-        let indexer = TaskIndexer::new(id_of);
+        let (unchecked, to_check) = sync_channel::<Vec<u8>>(CHUNKS_AHEAD);
+        let checking = std::thread::spawn(move || {
+            let mut indexer = TaskIndexer::new(id_of);
+            to_check.iter().try_for_each(|chunk| indexer.add_chunk(&chunk)).map(|()| indexer)
+        });
         let mut chunks =
-            Chunks { indexer, upload, chunk: Vec::new(), kept: Vec::new(), first: Vec::new(), has_first: false };
+            Chunks { unchecked, upload, chunk: Vec::new(), kept: Vec::new(), first: Vec::new(), has_first: false };
         let read = source.read(base, splits, &mut |bytes| chunks.write(bytes)).await;
-        read.and_then(|dataset| chunks.finish(dataset)).map_err(|error| match error.downcast::<TaskSetError>() {
-            Ok(wrong) => anyhow::Error::new(wrong).context(source.to_string()),
-            Err(other) => other,
-        })
+        let read = read.and_then(|dataset| chunks.check_chunk().map(|()| dataset));
+        let Chunks { unchecked, upload, chunk, kept, first, .. } = chunks;
+        drop(unchecked);
+        // The check lags behind the reading, so its error is about the earlier line.
+        let indexer = checking.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let (indexer, dataset) = (indexer.with_context(|| source.to_string())?, read?);
+        let (manifest, index) = indexer.finish().with_context(|| source.to_string())?;
+        let text = match upload.filter(|_| manifest.chunks.len() > 1) {
+            Some(upload) => upload(&chunk).map(|()| None)?,
+            None => Some(String::from_utf8([kept, chunk].concat())?),
+        };
+        let (tasks, index) = (index.len() as usize, text.is_none().then_some(index));
+        Ok(Self { manifest, tasks, index, first: String::from_utf8(first)?, text, dataset })
     }
 }
 
 struct Chunks<'a, 'b> {
-    indexer: TaskIndexer<String>,
+    unchecked: SyncSender<Vec<u8>>,
     upload: Option<&'a mut Sink<'b>>,
     /// The newest chunk. It is passed on only when more follows, so that a small set can travel with its job.
     chunk: Vec<u8>,
@@ -78,25 +96,15 @@ impl Chunks<'_, '_> {
         Ok(())
     }
 
-    fn check_chunk(&mut self) -> Result<(), TaskSetError> {
+    /// Fails if the check has refused an earlier chunk.
+    fn check_chunk(&mut self) -> anyhow::Result<()> {
         if !self.has_first {
             let rest = if self.first.is_empty() { self.chunk.trim_ascii_start() } else { &self.chunk };
             let end = rest.iter().position(|byte| *byte == b'\n');
             self.first.extend_from_slice(&rest[..end.unwrap_or(rest.len())]);
             self.has_first = end.is_some() || self.first.len() > starling_protocol::task::TASK_LINE_LEN_BYTES_MAX;
         }
-        self.indexer.add_chunk(&self.chunk)
-    }
-
-    fn finish(mut self, dataset: Option<String>) -> anyhow::Result<TaskFile> {
-        self.check_chunk()?;
-        let (manifest, index) = self.indexer.finish()?;
-        let text = match self.upload.filter(|_| manifest.chunks.len() > 1) {
-            Some(upload) => upload(&self.chunk).map(|()| None)?,
-            None => Some(String::from_utf8([self.kept, self.chunk].concat())?),
-        };
-        let (tasks, index) = (index.len() as usize, text.is_none().then_some(index));
-        Ok(TaskFile { manifest, tasks, index, first: String::from_utf8(self.first)?, text, dataset })
+        Ok(self.unchecked.send(self.chunk.clone())?)
     }
 }
 
@@ -138,6 +146,19 @@ mod tests {
             let read = serde_json::Deserializer::from_slice(&whole).into_iter::<Value>().map(Result::unwrap);
             assert!(read.eq(objects.iter().cloned()), "{name}");
             assert_eq!(serde_json::from_str::<Value>(&file.first).unwrap(), objects[0], "{name}");
+        }
+    }
+
+    #[tokio::test]
+    async fn the_first_mistake_is_reported_although_the_check_lags_behind_the_reading() {
+        let dir = tempfile::tempdir().unwrap();
+        for chunks in [2, 4 * CHUNKS_AHEAD] {
+            let row = json!({ "id": "same", "text": "x".repeat(CHUNK_LEN_BYTES) });
+            std::fs::write(dir.path().join("list.json"), format!("[{}", format!("{row},\n").repeat(chunks + 1)))
+                .unwrap();
+            let source = TaskSource::Path { path: "list.json".into(), subset: None, split: None };
+            let error = TaskFile::read(&source, (dir.path(), &[], task_id), None).await.unwrap_err();
+            assert_eq!(format!("{error:#}"), r#"list.json: task set: line 2: id "same" is already that of line 1"#);
         }
     }
 }
