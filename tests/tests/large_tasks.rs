@@ -3,7 +3,9 @@
 
 use anyhow::{Context, ensure};
 use reqwest::Method;
-use starling_tests::{Job, Role, TestMesh, starling_binary, until};
+use serde_json::json;
+use starling_protocol::manifest::Manifest;
+use starling_tests::{Job, MODEL, Role, TestMesh, starling_binary, until};
 use std::fs::File;
 use std::io::{BufWriter, Write};
 use std::path::Path;
@@ -139,5 +141,38 @@ async fn a_set_of_three_gigabytes_trains_in_bounded_memory() -> anyhow::Result<(
     }
     eprintln!("no process took more than {peak} MiB");
     ensure!((60..1024).contains(&peak), "a process took {peak} MiB");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_prompt_that_is_too_long_is_named_although_most_prompts_are_not_tokenized() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("many-prompts")?;
+    mesh.add("server", Role::Server).await?;
+    // The embedded model has a token for each byte. The long prompt is not among the longest rows.
+    let row = |i: usize| json!({ "prompt": "1".repeat(if i == 1500 { 512 } else { 20 }), "answer": "x".repeat(i / 4) });
+    std::fs::write(mesh.root().join("rows.jsonl"), (0..6000).map(|i| row(i).to_string() + "\n").collect::<String>())?;
+    let (job, file) = (Job { sets: Vec::new(), ..Job::tiny("prompts", 1) }, mesh.root().join("job.toml"));
+    std::fs::write(&file, job.toml() + "\n[[tasks]]\nname = 'rows'\ntrain = 'rows.jsonl'\n")?;
+    let report = mesh[0].cli_json(&["job", "submit", "--check-prompts", &file.to_string_lossy()]).await?;
+    let warnings = report["warnings"].to_string();
+    ensure!(warnings.contains("(at least 1 row, first row-001500 with 512 tokens)"), "{warnings}");
+    mesh.passed();
+    Ok(())
+}
+
+#[tokio::test]
+async fn an_index_that_cannot_be_read_is_refused() -> anyhow::Result<()> {
+    let mut mesh = TestMesh::new("unreadable-index")?;
+    mesh.add("server", Role::Server).await?;
+    let (mut spec, rows) = (starling_fixtures::job(MODEL.parse()?), "{\"id\":1}\n");
+    let set = Manifest::of(rows.as_bytes());
+    spec.tasks = vec![starling_fixtures::task_set("rows", set.clone())];
+    let indexes = json!({ set.hash.to_string(): set });
+    let model = json!({ "name": MODEL, "from": "embedded" });
+    let body = json!({ "model": model, "spec": spec, "files": [rows], "indexes": indexes }).to_string();
+    let (status, refusal) =
+        mesh[0].call(Method::POST, "/starling/v1/jobs", Some(&mesh[0].admin_token()?), body).await?;
+    ensure!(status == 400 && refusal.to_string().contains("field `indexes`: cannot read the task set"), "{refusal}");
+    mesh.passed();
     Ok(())
 }

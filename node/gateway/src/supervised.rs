@@ -116,7 +116,8 @@ fn of_transcript(format: &ChatFormat, line: &str, defaults: &RequestDefaults) ->
     Ok(TokenizedRow { sequences, notes, unused_columns })
 }
 
-/// The `prompt` of a task as one sequence, in which nothing trains.
+/// The `prompt` of a task as one sequence, in which nothing trains. If `needs_tokens` declines the prompt's text, the task
+/// is only checked, and the sequence is empty.
 ///
 /// # Errors
 /// [`TranscriptError`]
@@ -125,8 +126,9 @@ pub fn tokenize_prompt(
     line: &str,
     tools: &[Value],
     defaults: &RequestDefaults,
+    needs_tokens: impl FnOnce(&str) -> bool,
 ) -> Result<TokenizedRow, TranscriptError> {
-    of_prompt(format, line, tools, defaults).or_else(skip_if_too_long)
+    of_prompt(format, line, tools, defaults, needs_tokens).or_else(skip_if_too_long)
 }
 
 fn of_prompt(
@@ -134,19 +136,21 @@ fn of_prompt(
     line: &str,
     tools: &[Value],
     defaults: &RequestDefaults,
+    needs_tokens: impl FnOnce(&str) -> bool,
 ) -> Result<TokenizedRow, TranscriptError> {
     let Row { content, mut notes, unused_columns } = Row::read_prompt(line, format.image_token().is_some(), tools)?;
     let tokens = match content {
-        Content::Text { prompt, .. } => encode_text(format, &prompt)?,
+        Content::Text { prompt, .. } => needs_tokens(&prompt).then(|| encode_text(format, &prompt)).transpose()?,
         Content::Chat { body, .. } => {
             let body = defaults.apply(body);
             let chat = parsed(&body, format.image_token().is_none().then_some(NO_IMAGES))?;
             let prompt = rendered(format, &chat)?;
             notes.extend(turns::not_rendered(&chat.messages, &prompt));
             notes.extend(unread(format, &chat, defaults));
-            format.encode(&prompt)?
+            needs_tokens(&prompt).then(|| format.encode(&prompt)).transpose()?
         }
     };
+    let tokens = tokens.unwrap_or_default();
     Ok(TokenizedRow { sequences: vec![TokenSequence { tokens, trained: Vec::new() }], notes, unused_columns })
 }
 

@@ -5,6 +5,7 @@ mod architecture;
 pub(crate) mod capacity;
 mod int4;
 mod job_models;
+mod longest_prompt;
 mod paths;
 mod requests;
 mod resume;

@@ -1,6 +1,7 @@
 //! Tokenizes the rows of a set on all cores, and sums up what is found in them. Everything here blocks.
 
 use super::job_models::SmallFiles;
+use super::longest_prompt::LongestPrompt;
 use crate::error::AdminError;
 use crate::node::Node;
 use crate::serving::{model_files, model_loading};
@@ -23,6 +24,10 @@ use tokio::runtime::Handle;
 
 /// Bytes of rows that are in memory for each thread.
 const BATCH_BYTES: usize = 1 << 18;
+/// Most prompts of a batch. The batches before it decide which of them are tokenized.
+const BATCH_PROMPTS: usize = 256;
+/// A thread often waits for the process that renders the template, so few cores get more threads.
+const THREADS_MIN: usize = 4;
 /// Most different findings and unused columns that are reported of a set. Each row may have other keys.
 const FINDINGS_MAX: usize = 32;
 const COLUMNS_MAX: usize = 1000;
@@ -43,6 +48,14 @@ pub(super) enum Rows {
     Tasks,
 }
 
+/// A row as far as the model's context has room for it.
+struct CheckedRow {
+    row: TokenizedRow,
+    /// Its tokens before it was cut; 0 if it was not tokenized.
+    tokens: usize,
+    prompt_len_bytes: usize,
+}
+
 pub(super) struct SetTokenizer {
     pub(super) node: Node,
     pub(super) format: Arc<ChatFormat>,
@@ -57,8 +70,8 @@ pub(super) struct SetTokenizer {
 impl SetTokenizer {
     pub(super) fn new(node: Node, files: &SmallFiles, defaults: RequestDefaults) -> Result<Self, AdminError> {
         let format = model_files::chat_format(files).map_err(|e| AdminError::bad(format!("model: {e}")))?;
-        let cores = std::thread::available_parallelism().map_or(1, usize::from);
-        let pool = starling_machine::threads::pool(cores, NICENESS, "tokenizer").map_err(AdminError::failed)?;
+        let threads = std::thread::available_parallelism().map_or(1, usize::from).max(THREADS_MIN);
+        let pool = starling_machine::threads::pool(threads, NICENESS, "tokenizer").map_err(AdminError::failed)?;
         Ok(Self { node, format, estimates_lengths: false, tools: Vec::new(), defaults, pool })
     }
 
@@ -73,25 +86,30 @@ impl SetTokenizer {
         let index = index.map_or_else(|| runtime.block_on(reader.index(file, None, &[])), Ok);
         let index = index.map_err(|e| AdminError::bad(format!("{name}: {e}")))?;
         let tasks = self.chosen(&index, rows);
-        let tokenize = |(task, _): &(Task<'_>, bool)| {
+        let tokenize = |(task, is_measured): &(Task<'_>, bool), longest: &LongestPrompt| {
             let line =
                 runtime.block_on(reader.line(&Span::new(file, task.line), Vec::new)).map_err(AdminError::failed)?;
             let kind = if rows == Rows::Transcripts { "transcript" } else { "task" };
-            self.row(rows, &line).map_err(|e| AdminError::bad(format!("{name}: {kind} {}: {e}", task.id)))
+            let longest = (!is_measured && !self.estimates_lengths).then_some(longest);
+            self.row(rows, &line, longest).map_err(|e| AdminError::bad(format!("{name}: {kind} {}: {e}", task.id)))
         };
+        let mut longest = LongestPrompt::default();
         let (mut findings, mut batch, mut batch_bytes, since) = (Findings::default(), Vec::new(), 0, Instant::now());
         let finished = (1..).zip(&tasks).try_for_each(|(done, chosen)| {
             batch_bytes += chosen.0.line.len_bytes as usize;
             batch.push(chosen);
             let (threads, of) = (self.pool.current_num_threads(), tasks.len() as u64);
-            if done < of && (batch_bytes < BATCH_BYTES * threads || batch.len() < threads) {
+            let is_full =
+                batch_bytes >= BATCH_BYTES * threads || rows != Rows::Transcripts && batch.len() >= BATCH_PROMPTS;
+            if done < of && (!is_full || batch.len() < threads) {
                 return Ok(());
             }
-            let results: Vec<_> = self.pool.install(|| batch.par_iter().copied().map(tokenize).collect());
+            let results: Vec<_> = self.pool.install(|| batch.par_iter().map(|it| tokenize(it, &longest)).collect());
             for (&(Task { id, .. }, is_measured), result) in batch.drain(..).zip(results) {
-                let (row, tokens) = result?;
+                let CheckedRow { row, tokens, prompt_len_bytes } = result?;
                 findings.add(id, &row, tokens, is_measured);
                 if !row.sequences.is_empty() {
+                    longest.add(tokens, prompt_len_bytes);
                     take(TokenizedTranscript { id: id.into(), sequences: row.sequences })?;
                 }
             }
@@ -124,26 +142,34 @@ impl SetTokenizer {
         by_offset.collect::<BTreeMap<_, _>>().into_values().collect()
     }
 
-    /// The row as far as the model's context has room for it, and its number of tokens before that.
-    fn row(&self, rows: Rows, line: &str) -> anyhow::Result<(TokenizedRow, usize)> {
+    /// With `longest`, a prompt is tokenized only if that may change what is found.
+    fn row(&self, rows: Rows, line: &str, longest: Option<&LongestPrompt>) -> anyhow::Result<CheckedRow> {
         match rows {
             Rows::Prompts => check_prompt_images(&self.format, line)?,
             // An agent may open the files itself, and transcripts have a check of their own.
             Rows::Tasks | Rows::Transcripts => {}
         }
+        let (context, mut prompt_len_bytes) = (self.format.context_len(), 0);
+        let needs_tokens = |prompt: &str| {
+            prompt_len_bytes = prompt.len();
+            longest.is_none_or(|longest| longest.needs_tokens(prompt.len(), context))
+        };
         let mut row = match rows {
             Rows::Transcripts => tokenize_with(&self.format, line, &self.defaults)?,
-            Rows::Prompts | Rows::Tasks => tokenize_prompt(&self.format, line, &self.tools, &self.defaults)
-                .unwrap_or_else(|error| match error {
-                    TranscriptError::NoPrompt(unused_columns) if rows == Rows::Tasks => {
-                        TokenizedRow { unused_columns, ..TokenizedRow::default() }
+            Rows::Prompts | Rows::Tasks => {
+                tokenize_prompt(&self.format, line, &self.tools, &self.defaults, needs_tokens).unwrap_or_else(|error| {
+                    match error {
+                        TranscriptError::NoPrompt(unused_columns) if rows == Rows::Tasks => {
+                            TokenizedRow { unused_columns, ..TokenizedRow::default() }
+                        }
+                        other => {
+                            TokenizedRow { notes: [Note::Skipped(other.to_string())].into(), ..TokenizedRow::default() }
+                        }
                     }
-                    other => {
-                        TokenizedRow { notes: [Note::Skipped(other.to_string())].into(), ..TokenizedRow::default() }
-                    }
-                }),
+                })
+            }
         };
-        let (tokens, context) = (row.sequences.iter().map(|it| it.tokens.len()).sum(), self.format.context_len());
+        let tokens = row.sequences.iter().map(|it| it.tokens.len()).sum();
         if rows != Rows::Transcripts && tokens >= context {
             row.notes.insert(Note::PromptTooLong(context));
             row.sequences.clear();
@@ -160,7 +186,7 @@ impl SetTokenizer {
                 "expected an answer within the model's context of {context} tokens, got none"
             );
         }
-        Ok((row, tokens))
+        Ok(CheckedRow { row, tokens, prompt_len_bytes })
     }
 }
 

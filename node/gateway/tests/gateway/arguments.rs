@@ -110,7 +110,7 @@ fn results_without_ids_are_matched_with_their_calls_in_order() {
         let row = json!({ "prompt": prompt, "completion": [{ "role": "assistant", "content": "a" }], "tools": calc() });
         for read in [
             tokenize(&format, &row.to_string()),
-            tokenize_prompt(&format, &row.to_string(), &[], &RequestDefaults::default()),
+            tokenize_prompt(&format, &row.to_string(), &[], &RequestDefaults::default(), |_| true),
         ] {
             let text = format.decode_all(&read.unwrap().sequences[0].tokens);
             assert!(

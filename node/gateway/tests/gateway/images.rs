@@ -217,6 +217,7 @@ fn rows_with_images_are_prompts_and_no_transcripts() {
         &json!({ "prompt": [user("q")], "images": [image, image] }).to_string(),
         &[],
         &Default::default(),
+        |_| true,
     )
     .unwrap();
     assert!(
@@ -226,7 +227,7 @@ fn rows_with_images_are_prompts_and_no_transcripts() {
     let (asked, answer) =
         (json!({ "role": "user", "content": [{ "type": "image" }] }), json!({ "role": "assistant", "content": "x" }));
     assert!(
-        tokenize_prompt(&format, &json!({ "prompt": [asked] }).to_string(), &[], &Default::default())
+        tokenize_prompt(&format, &json!({ "prompt": [asked] }).to_string(), &[], &Default::default(), |_| true)
             .unwrap_err()
             .to_string()
             .contains("got 0")
@@ -259,7 +260,7 @@ fn a_preview_places_and_checks_images_as_an_episode_will() {
     let file = png_frame(3, 1, &[0]);
     let preview = |role: &str, text: &str, images: &[Value]| {
         let row = json!({ "prompt": [{ "role": role, "content": text }], "images": images });
-        tokenize_prompt(&format, &row.to_string(), &[], &Default::default())
+        tokenize_prompt(&format, &row.to_string(), &[], &Default::default(), |_| true)
     };
     for (role, text, images, expected) in [
         ("user", "a<image>b", &[column(&file)][..], "user:a<image>b</s>"),

@@ -71,7 +71,7 @@ async fn long_reasoning_that_the_template_drops_does_not_count() {
 fn a_row_far_beyond_the_context_is_skipped() {
     let (format, text) = (byte_format(1024).unwrap(), "x".repeat(2 << 20));
     let answer = json!({ "role": "assistant", "content": "a" });
-    let prompt = |row: Value| tokenize_prompt(&format, &row.to_string(), &[], &RequestDefaults::default());
+    let prompt = |row: Value| tokenize_prompt(&format, &row.to_string(), &[], &RequestDefaults::default(), |_| true);
     for row in [
         tokenize(&format, &json!({ "messages": [user(&text), answer] }).to_string()),
         tokenize(&format, &json!({ "prompt": text, "completion": "a" }).to_string()),
