@@ -1,9 +1,10 @@
 //! Consensus between distant servers, and behind a full queue.
 
 use super::downloads::Flood;
-use super::{STEPS_LIMIT, calm_client, failover, ms, says, three_more_steps, ticket_of, train, watch};
-use anyhow::ensure;
-use starling_tests::{MODEL, Network, Role, Router, Shape, TestMesh, patience};
+use super::{JOIN_LIMIT, STEPS_LIMIT, calm_client, failover, ms, says, three_more_steps, ticket_of, train, watch};
+use anyhow::{Context, ensure};
+use serde_json::{Value, json};
+use starling_tests::{MODEL, Network, Role, Router, Shape, TestMesh, patience, until};
 use std::time::Duration;
 use tokio::time::sleep;
 
@@ -127,7 +128,7 @@ async fn a_server_that_is_too_distant_gets_no_vote() -> anyhow::Result<()> {
     let (led, ()) = watch(&mesh, sleep(WATCHED_FOR)).await;
     let view = mesh[0].admin(&format!("/models/{MODEL}")).await?;
     ensure!(led.share >= 0.99 && led.elections == 0 && led.steps >= 3, "{led:?}");
-    ensure!(view["voters"] == serde_json::json!([mesh[0].id()]), "the voters are {}", view["voters"]);
+    ensure!(view["voters"] == json!([mesh[0].id()]), "the voters are {}", view["voters"]);
     let served = mesh[friend].admin(&format!("/models/{MODEL}")).await?;
     ensure!(served["version"].as_u64() > Some(1), "the distant server does not follow the job: {served}");
     says(&mesh, friend, &["doctor"], &["a leader needs replies within 1.5s", "--election-timeout"]).await?;
@@ -147,9 +148,19 @@ async fn a_distant_client_forks_a_running_job_and_resumes_it() -> anyhow::Result
         eprintln!("{report}");
         // The stop saves the optimizer's state, of which the running job has made no copy yet.
         ensure!(!options.is_empty() || report["warnings"].is_null(), "{report}");
-        let finished = format!("2/2 finished submitted by {} resumes", &mesh[client].id().to_string()[..8]);
-        let model = report["model"].as_str().unwrap_or_default();
-        says(&mesh, client, &["job", "list"], &[&format!("{model} {finished}")]).await?;
+        let steps = report["resumes"]["steps"].as_u64().context("the step at which it goes on")? + 2;
+        let expected = json!([report["job"], steps, steps, "finished", mesh[client].id()]);
+        until("the client lists the job as finished", 2 * JOIN_LIMIT, async || {
+            let list = mesh[client].cli_json(&["job", "list"]).await.map_err(|e| format!("{e:#}"))?;
+            let is_it =
+                |job: &Value| json!(["job", "steps", "of", "end", "submitted_by"].map(|key| &job[key])) == expected;
+            if list["jobs"].as_array().is_some_and(|jobs| jobs.iter().any(is_it)) {
+                Ok(())
+            } else {
+                Err(list.to_string())
+            }
+        })
+        .await?;
     }
     mesh.stop_all().await?;
     mesh.read_stores()?.ensure_clean()?;
