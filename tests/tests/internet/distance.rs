@@ -143,13 +143,14 @@ async fn a_distant_client_forks_a_running_job_and_resumes_it() -> anyhow::Result
     (0..4).try_for_each(|i| network.shape(i, apart(ms(400))))?;
     let mut mesh = three_servers("distant-fork", network, 0).await?;
     let client = 3;
-    for options in [&["--fork", "fork"][..], &[]] {
+    // A fork is a new job, whereas a resumed one keeps its first submitter.
+    for (options, submitter) in [(&["--fork", "fork"][..], client), (&[], 0)] {
         let report = mesh[client].cli_json(&[&["job", "resume", "endless", "--steps", "2"], options].concat()).await?;
         eprintln!("{report}");
         // The stop saves the optimizer's state, of which the running job has made no copy yet.
         ensure!(!options.is_empty() || report["warnings"].is_null(), "{report}");
         let steps = report["resumes"]["steps"].as_u64().context("the step at which it goes on")? + 2;
-        let expected = json!([report["job"], steps, steps, "finished", mesh[client].id()]);
+        let expected = json!([report["job"], steps, steps, "finished", mesh[submitter].id()]);
         until("the client lists the job as finished", 2 * JOIN_LIMIT, async || {
             let list = mesh[client].cli_json(&["job", "list"]).await.map_err(|e| format!("{e:#}"))?;
             let is_it =
