@@ -14,7 +14,8 @@ use bytes::Bytes;
 use libp2p::Stream;
 use libp2p::swarm::ConnectionId;
 use starling_protocol::NodeId;
-use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
+use starling_protocol::codec::decode;
+use starling_protocol::wire::{BlobCall, CALL_LEN_BYTES_MAX, Service};
 use starling_transport::{CallError, InboundError, distance};
 use std::io;
 use std::sync::Arc;
@@ -134,10 +135,24 @@ pub(crate) async fn call(
 ) -> Result<Bytes, CallError> {
     // The semaphore is never closed, so this cannot fail.
     let _permit = link.calls(service).acquire().await;
-    let stream = CallStream::get(shared, link, Lane::of(service)).await?;
-    let (status, answer) =
-        stream.ask(shared, link, Message::new(service, body.len(), false), service as u8, body).await?;
+    let (lane, message) = (Lane::of(service), Message::new(service, body.len(), false));
+    let stream = CallStream::get(shared, link, lane).await?;
+    let connection = stream.connection;
+    let answered = tokio::select! {
+        biased;
+        answered = stream.ask(shared, link, message, service as u8, body) => Some(answered?),
+        // Under loss, the chunks that were asked for on the main connection would hold up all others for half a minute.
+        () = link.until_bulk_replaces(connection), if asks_for_chunk(service, body) => None,
+    };
+    let (status, answer) = match answered {
+        Some(answered) => answered,
+        None => CallStream::get(shared, link, lane).await?.ask(shared, link, message, service as u8, body).await?,
+    };
     outcome(link.node, status, answer)
+}
+
+fn asks_for_chunk(service: Service, body: &[u8]) -> bool {
+    service == Service::Blobs && matches!(decode("blob call", body, body.len()), Ok(BlobCall::Get(_)))
 }
 
 /// Sends `signal`. Returns the connection that it took, and its round trip without the opening of a stream.

@@ -15,7 +15,7 @@ use starling_protocol::wire::{CALL_LEN_BYTES_MAX, Service};
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 use std::time::{Duration, Instant};
-use tokio::sync::{Semaphore, mpsc, oneshot};
+use tokio::sync::{Notify, Semaphore, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// A call stream that was idle for this long is closed. Well below [`crate::calls::SERVER_IDLE`], so that no call takes
@@ -45,6 +45,7 @@ pub(crate) struct Link {
     pub(crate) is_opening_spare: AtomicBool,
     /// Whether this node is asking the peer to punch a hole for a bulk connection.
     pub(crate) is_punching: AtomicBool,
+    bulk_added: Notify,
     state: Mutex<State>,
 }
 
@@ -167,6 +168,7 @@ impl Link {
             is_measuring: AtomicBool::new(false),
             is_opening_spare: AtomicBool::new(false),
             is_punching: AtomicBool::new(false),
+            bulk_added: Notify::new(),
             state: Mutex::default(),
         }
     }
@@ -197,6 +199,7 @@ impl Link {
     pub(crate) fn add_connection(&self, mut line: Connection) {
         line.is_bulk = self.is_bulk_dial(line.id);
         let _unused = self.lock().change(|all| all.push(line));
+        self.bulk_added.notify_waiters();
     }
 
     /// Notes that the peer has dialled a connection for bulk data. Its only direct connection remains the main one.
@@ -205,6 +208,18 @@ impl Link {
             let has_main = all.iter().any(|line| line.id != id && !line.is_bulk && !line.is_relayed);
             all.iter_mut().filter(|line| line.id == id && !line.is_relayed).for_each(|line| line.is_bulk = has_main);
         });
+        self.bulk_added.notify_waiters();
+    }
+
+    /// Returns once there is a bulk connection, unless `connection` is one itself.
+    pub(crate) async fn until_bulk_replaces(&self, connection: ConnectionId) {
+        loop {
+            let added = self.bulk_added.notified();
+            if self.has_bulk() && !self.lock().connections.iter().any(|line| line.id == connection && line.is_bulk) {
+                return;
+            }
+            added.await;
+        }
     }
 
     pub(crate) fn has_bulk(&self) -> bool {
