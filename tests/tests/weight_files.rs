@@ -116,6 +116,9 @@ async fn kills_during_a_collection_lose_nothing_that_is_committed() -> anyhow::R
     mesh.add("client", Role::rust_agent(8)?).await?;
     mesh.submit(server, &Job { group_size: 16, groups_per_step: 2, ..Job::tiny("garbage", 16) }).await?;
     mesh.reach(16, LIMIT).await?;
+    // Until the job has ended, it also keeps a candidate for its peak and the optimizer state before its last.
+    let watched = mesh[server].cli(&["job", "watch", "garbage"]).await?;
+    ensure!(watched.code == Some(0), "{}", watched.stderr);
     let root = mesh.root().to_owned();
     let export = async |node: &TestNode, name: &str| -> anyhow::Result<Vec<u8>> {
         node.cli_json(&["checkpoint", "export", MODEL, "--out", &root.join(name).display().to_string()]).await?;
