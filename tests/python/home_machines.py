@@ -75,7 +75,8 @@ class Mesh(unittest.TestCase):
     def submit_small_job(self, steps):
         tasks = json.dumps(str(REPOSITORY / "tasks/sums/train.jsonl"))
         settings = f"steps = {steps}\ngroups_per_step = 1\ngroup_size = 4\nsampling.max_tokens = 8\ntrainer.lora.rank = 4\n"
-        (self.root / "job.toml").write_text(f"name = 'small'\nmodel.name = 'm'\n{settings}tasks = [{{ name = 'sums', train = {tasks} }}]")
+        settings += "model = { name = 'm', from = 'embedded' }\n"
+        (self.root / "job.toml").write_text(f"name = 'small'\n{settings}tasks = [{{ name = 'sums', train = {tasks} }}]")
         self.command("a", "job", "submit", self.root / "job.toml")
 
     def wait_for_voters(self, name, count):

@@ -353,7 +353,8 @@ class SharedSteps(unittest.TestCase):
     def test_the_demos_job_learns_as_much_with_contributors(self):
         def gain(servers, steps, groups, rank):
             job = (REPOSITORY / "examples/demo.toml").read_text().replace("../tasks", str(REPOSITORY / "tasks"))
-            job = job.replace('"starling-byte"', f'"{MODEL}"').replace("steps = 70", f"steps = {steps}").replace("= 48", f"= {groups}")
+            job = job.replace('"starling-byte"', f'"{MODEL}"\nfrom = "embedded"')
+            job = job.replace("steps = 70", f"steps = {steps}").replace("= 48", f"= {groups}")
             job = job.replace("learning_rate = 2e-4", f"learning_rate = 1e-3\nlora.rank = {rank}").replace(
                 "samples = 256", "samples = 1024"
             )

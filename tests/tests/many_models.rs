@@ -146,7 +146,7 @@ async fn four_equal_jobs_share_three_servers_and_a_client() -> anyhow::Result<()
     let mut mesh = servers("four-jobs").await?;
     for name in ["a", "b", "c", "d"] {
         let job = Job { group_size: 8, optimizer_state_every: 0, ..Job::tiny(name, 10_000) };
-        submit(&mesh, &job.toml().replace(&format!("{MODEL:?}"), &format!("{name:?}"))).await?;
+        submit(&mesh, &job.toml().replace(&format!("{MODEL:?}"), &format!("{name:?}\nfrom = 'embedded'"))).await?;
     }
     // The agent pauses, so that the client's slots limit the jobs. Without the pause the cores are full, and a job
     // falls behind whenever the publishing of its weights is slow.
