@@ -226,10 +226,6 @@ async fn a_download_keeps_up_with_plain_tcp_without_udp() -> anyhow::Result<()> 
 #[ignore = "takes minutes: `make acceptance` runs it"]
 async fn a_download_between_two_homes_keeps_its_speed_under_loss() -> anyhow::Result<()> {
     let network = Network::of_homes(1, &[Router::KeepsPorts; 2])?;
-    let shape = Shape { delay: ms(75), loss: 0.01, rate: Some((20.0, ms(500))), ..Shape::default() };
-    (1..3).try_for_each(|i| network.shape(i, shape.clone()))?;
-    // Only the server may be a source of the weights.
-    network.shape(0, Shape { rate: Some((0.5, ms(100))), ..Shape::default() })?;
     let mut mesh = TestMesh::new("two-homes")?.within(network);
     mesh.add("witness", Role::Witness).await?;
     let model = mesh.root().join("model");
@@ -237,6 +233,11 @@ async fn a_download_between_two_homes_keeps_its_speed_under_loss() -> anyhow::Re
     let server = mesh.add("server", Role::Server).await?;
     mesh.meet().await?;
     train(&mesh, server, "strangers = 'checked'").await?;
+    // The links become slow only now, because the submission waits until the witness has the weights too.
+    let shape = Shape { delay: ms(75), loss: 0.01, rate: Some((20.0, ms(500))), ..Shape::default() };
+    (1..3).try_for_each(|i| mesh.network()?.shape(i, shape.clone()))?;
+    // Only the server may be a source of the weights.
+    mesh.network()?.shape(0, Shape { rate: Some((0.5, ms(100))), ..Shape::default() })?;
     let volunteer = add_volunteer(&mut mesh).await?;
     let bytes = model.join("model.safetensors").metadata()?.len();
     let got = download(&mesh, volunteer, (0, shape.delay), bytes, 2 * MEASURED_FOR).await?;
