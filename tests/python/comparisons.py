@@ -12,7 +12,7 @@ import unittest
 from harness import REPOSITORY, _node, acceptance, starling
 
 # It points the libraries to the stand-in for the Hub, so it comes before them.
-from small_jobs import EMBEDDED, NODE, ROWS, Case, chats
+from small_jobs import EMBEDDED, NODE, ROWS, Case, chats, command
 
 # isort: split
 import dataset_layouts
@@ -245,7 +245,9 @@ class Exports(Case):
             peft.get_peft_model(hf.AutoModelForCausalLM.from_pretrained(base), config).save_pretrained(out / "peft")
             job = self.train(model={"name": name if path else f"{name}-2", "path": out / "peft"}, **keys)
             job.stop()
-            return job.model, [job.export(out / "whole", version=0)]
+            # A job that is stopped before it starts has no step 0.
+            command("checkpoint", "export", job.model, "--out", out / "whole")
+            return job.model, [out / "whole"]
         transcripts = chats(ROWS[:48]) if kind == "warm" else None
         job = self.train(model=model, transcripts=transcripts, trainer=trainer, **keys)
         self.assertGreater(sum(step.metrics["train/trained_tokens"] for step in job), 0)

@@ -155,8 +155,9 @@ class FirstGpu(unittest.TestCase):
     def test_16_gb_without_bf16_train_the_sample_that_the_doctor_promises(self):
         self.use_card(15360, 75)
         script = replaced(SCRIPT, '"samples": 128},', '"samples": 8}, sampling={"max_tokens": 16},')
-        # A second job on the same model would first merge the adapters, and so get another plan.
         self.run_page(script + "starling.drop_model(job.model)")
+        # The page's short samples train beside vLLM. Transcripts take turns with it, for which the trainer measures another limit.
+        self.train(LONG_SAMPLE + 'starling.drop_model("again")', "16")
         promised = self.promise_of_doctor("as the trainer has measured here")
         shutil.rmtree(STUB / "engine/home/sample-limits")
         estimated = self.promise_of_doctor("that is an estimate")
