@@ -172,8 +172,12 @@ cuda_stub() { on_cuda_stub sampler; }
 cuda_stub_trainer() { on_cuda_stub trainer; }
 cuda_stub_node() { on_cuda_stub node; }
 cuda_stub_torch() {
-  local test=torch_families.Devices.test_on_the_cuda_stub_no_tensor_is_on_the_wrong_device
-  install_cuda_stub && (cd tests/python && CUDA_STUB_LOG=/dev/null "$STARLING_TEST_CUDA_STUB/python" -m unittest "$test")
+  local test
+  install_cuda_stub || return
+  # The first limits the GPU's memory for its whole process.
+  for test in torch_families.Devices.test_on_the_cuda_stub_no_tensor_is_on_the_wrong_device logits_memory; do
+    (cd tests/python && CUDA_STUB_LOG=/dev/null "$STARLING_TEST_CUDA_STUB/python" -m unittest "$test") || return
+  done
 }
 torch() {
   local python sweep=torch_families.Families.test_every_family_agrees_or_is_refused_with_its_cause

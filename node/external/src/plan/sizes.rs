@@ -22,7 +22,7 @@ const SAMPLER_GPU_BYTES: u64 = MARGIN_BYTES + (1 << 29);
 const SCORED_ROWS: usize = 1024;
 /// The bytes of each logit of a sequence with its copies in f32.
 const SAMPLED_LOGIT_BYTES: u64 = 10;
-/// Logits that the trainer has at a time, and the bytes of each with its probability and their gradients.
+/// An upper estimate of the trainer's chunk of logits. It includes the gradient of a trained output layer of up to 1.1 GiB.
 const LOGITS_CHUNK: u64 = 1 << 26;
 const LOGIT_BYTES: u64 = 24;
 /// Adapters of further models may take this part of the memory that vLLM has beyond a useful KV cache.

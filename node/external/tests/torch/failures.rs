@@ -16,7 +16,7 @@ def frail(tokens, *args):
         os.kill(os.getpid(), 9)
     return embed(tokens, *args) * (float('nan') if tokens.numel() == 33 else 1)
 torch.nn.functional.embedding = frail
-CHUNK_LOGITS = 7 * 264
+CHUNK_BYTES = 7 * 264 * 16
 ";
 
 /// A start on the tiny Llama with the real worker and `patch`.

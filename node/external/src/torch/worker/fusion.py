@@ -31,6 +31,10 @@ def obstacle(device: torch.device, dtype: torch.dtype) -> str | None:
     return None
 
 
+def is_on() -> bool:
+    return _is_on
+
+
 def turn_on() -> None:
     global _is_on
     _is_on = True

@@ -22,8 +22,8 @@ from image_inputs import ImageInputs, placeholders_only_at
 from prefix_tree import PrefixTree
 
 DTYPES = {"f32": torch.float32, "bf16": torch.bfloat16}
-# Logits that are computed at a time: 256 MiB in f32.
-CHUNK_LOGITS = 1 << 26
+# The memory for the logits that are computed at a time, with their copies and their gradient.
+CHUNK_BYTES = 384 << 20
 # Chunks of this size stay in a CPU's cache, and take a third less time.
 CPU_CHUNK_LOGITS = 1 << 22
 # Names of the layers that choose or weigh experts.
@@ -191,14 +191,18 @@ class LanguageModel:
                 return checkpoint(functools.partial(forward, **kwargs), *args, use_reentrant=False)
         return forward(*args, **kwargs)
 
+    def _head_settings(self) -> list[float | None]:
+        """Cohere's factor of the logits, Granite's divisor and Gemma's soft cap."""
+        return [getattr(self.config, key, None) for key in ("logit_scale", "logits_scaling", "final_logit_softcapping")]
+
     def _head(self, hidden: torch.Tensor) -> torch.Tensor:
-        """The output layer, with Cohere's and Granite's scales and Gemma's soft cap."""
         logits = self.module.get_output_embeddings()(hidden)
-        if factor := getattr(self.config, "logit_scale", None):
+        factor, divisor, cap = self._head_settings()
+        if factor:
             logits = logits * factor
-        if divisor := getattr(self.config, "logits_scaling", None):
+        if divisor:
             logits = logits / divisor
-        if cap := getattr(self.config, "final_logit_softcapping", None):
+        if cap:
             logits = torch.tanh(logits / cap) * cap
         return logits
 
@@ -232,8 +236,15 @@ class LanguageModel:
         """Those of `_body` for the tokens that predict a target."""
         return self.root(lambda: self._body(batch)[batch.places])
 
+    def chunk_rows(self) -> int:
+        """The most rows of logits that fit into `CHUNK_BYTES`."""
+        # Besides the logits and their gradient, the scales and the cap of `_head` keep up to three copies.
+        copies = 5 if any(self._head_settings()) else 2
+        logit_bytes = copies * self.dtype.itemsize + (0 if fusion.is_on() else logprobs.UNFUSED_BYTES)
+        return max(1, CHUNK_BYTES // (logit_bytes * self.config.vocab_size))
+
     def _chunks(self, batch: Pass) -> list[slice]:
-        rows = max(1, CHUNK_LOGITS // self.config.vocab_size)
+        rows = self.chunk_rows()
         # A trained output layer would add up its whole gradient for each chunk.
         if self.device.type == "cpu" and self.adapters:
             rows = min(rows, max(64, CPU_CHUNK_LOGITS // self.config.vocab_size))
@@ -251,9 +262,13 @@ class LanguageModel:
             targets = batch.targets_in(chunk, logits.shape[1])
             parts.append(fusion.of_function(logprobs.scores)(logits, targets))
             if checked := [(row, key) for row, key in enumerate(batch.keys[chunk]) if key is not None]:
-                rows, keys = torch.tensor(checked, device=self.device).unbind(1)
-                own = logprobs.tempered(logits[rows], targets.of_rows(rows)).sub_(parts[-1][rows, 2:])
-                margins[chunk][rows, 0] = starling_noise.margins(own, keys.contiguous(), targets.tokens[rows])
+                for some in torch.tensor(checked, device=self.device).split(starling_noise.chunk_rows(logits)):
+                    rows, keys = some.unbind(1)
+                    own = logprobs.tempered(logits[rows], targets.of_rows(rows)).sub_(parts[-1][rows, 2:])
+                    margins[chunk][rows, 0] = starling_noise.margins(own, keys.contiguous(), targets.tokens[rows])
+                    del own
+            # Otherwise two chunks would exist while the next one is computed.
+            del logits
         found = torch.cat(parts)
         return found, torch.cat([found[:, :2], margins], 1)
 
@@ -286,6 +301,7 @@ class LanguageModel:
             targets = batch.targets_in(chunk, logits.shape[1])
             logits.backward(fusion.of_function(logprobs.gradient)(logits.detach(), targets, found[chunk], derivatives[chunk]))
             by_states.append(part.grad)
+            del logits
         states.backward(torch.cat(by_states))
 
     def gathered_bytes(self) -> int:

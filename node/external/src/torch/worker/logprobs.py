@@ -10,6 +10,8 @@ from torch import Tensor
 
 # The logit of a token that a grammar does not allow. Minus infinity would make the entropy NaN.
 MASKED_LOGIT = -1e9
+# Without fusion, `scores` and `gradient` keep two copies of each logit in f32.
+UNFUSED_BYTES = 8
 
 
 class Targets(NamedTuple):

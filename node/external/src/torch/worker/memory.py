@@ -4,10 +4,10 @@ import torch
 
 from calls import is_out_of_memory
 from int4 import Int4Linear
-from language_model import CHUNK_LOGITS, LanguageModel, Pass, is_sharded
+from language_model import CHUNK_BYTES, LanguageModel, Pass, is_sharded
 from prefix_tree import attention_dtype
 
-# A logit with its log-probability, its probability and their gradients.
+# A logit with its copies and their gradients, for a model that computes all logits of a pass at once.
 LOGIT_BYTES = 24
 # Tokens of the pass whose saved tensors are counted. Linear attention pads shorter ones.
 COUNTED_TOKENS = 128
@@ -74,6 +74,14 @@ def _calibrated(model: LanguageModel, probe: list[int]) -> tuple[int, int] | Non
     return held, peak
 
 
+def logits_bytes(model: LanguageModel) -> int:
+    """The most that a chunk of logits takes. A trained output layer gets a whole gradient from each chunk."""
+    weight = model.module.get_output_embeddings().weight if model.has_own_head else None
+    gradient = weight.numel() * model.dtype.itemsize if weight is not None and weight.requires_grad else 0
+    # The margin also covers a grammar's bit for each logit.
+    return int(MARGIN * (CHUNK_BYTES + gradient))
+
+
 def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
     config, layers = model.config, max(1, len(model.layers))
     context_len = getattr(config, "max_position_embeddings", COUNTED_TOKENS)
@@ -97,6 +105,6 @@ def measure(model: LanguageModel, probe: list[int]) -> dict[str, int]:
         "offloaded_token_bytes": max(0, layers - 2) * state,
         "expanded_bytes": 2 * max(packed, default=0) * model.dtype.itemsize,
         "pair_bytes": 12 * getattr(config, "num_attention_heads", 0) if keeps_scores else mask,
-        "logits_token_bytes": LOGIT_BYTES * config.vocab_size,
-        "logits_bytes_max": LOGIT_BYTES * CHUNK_LOGITS,
+        "logits_token_bytes": logits_bytes(model) // model.chunk_rows(),
+        "logits_bytes_max": logits_bytes(model),
     }

@@ -76,14 +76,17 @@ def kernel_for(device: torch.device) -> Callable[[Tensor, Tensor], Tensor]:
     return with_noise
 
 
+def chunk_rows(logits: Tensor) -> int:
+    return max(1, CHUNK_LOGITS // logits.shape[1])
+
+
 def draw(logits: Tensor, keys: Tensor) -> Tensor:
     """The drawn token of each row of f32 logits that are divided by the temperature."""
-    rows, kernel = max(1, CHUNK_LOGITS // logits.shape[1]), kernel_for(logits.device)
+    rows, kernel = chunk_rows(logits), kernel_for(logits.device)
     return torch.cat([kernel(part, own).argmax(dim=1) for part, own in zip(logits.split(rows), keys.split(rows))])
 
 
 def margins(logits: Tensor, keys: Tensor, tokens: Tensor) -> Tensor:
-    """By how much each of `tokens` loses the draw of its row."""
-    rows, kernel = max(1, CHUNK_LOGITS // logits.shape[1]), kernel_for(logits.device)
-    scores = (kernel(part, own) for part, own in zip(logits.split(rows), keys.split(rows)))
-    return torch.cat([part.amax(dim=1) - part.gather(1, own[:, None])[:, 0] for part, own in zip(scores, tokens.split(rows))])
+    """By how much each of `tokens` loses the draw of its row, for at most `chunk_rows` rows."""
+    scores = kernel_for(logits.device)(logits, keys)
+    return scores.amax(dim=1) - scores.gather(1, tokens[:, None])[:, 0]
