@@ -7,7 +7,7 @@ from unittest import mock
 
 import torch
 import transformers
-from harness import REPOSITORY
+from harness import REPOSITORY, acceptance
 
 sys.path.insert(0, str(REPOSITORY / "node/external/src/torch/worker"))
 
@@ -47,6 +47,7 @@ def peak_bytes(model, of_volunteer):
     return torch.cuda.max_memory_allocated() - before
 
 
+@acceptance
 class Logits(unittest.TestCase):
     # The stub computes no values, so the kernel cannot give the test vectors.
     @mock.patch.object(starling_noise, "kernel_for", lambda _: starling_noise.fused_with_noise)
