@@ -13,7 +13,8 @@ use std::sync::mpsc::{Receiver, RecvTimeoutError, SyncSender};
 use std::time::{Duration, Instant};
 
 const REPORT_EVERY: Duration = Duration::from_millis(250);
-/// A request waits for a running one to compute their common prefix if that saves so many tokens.
+/// A request waits for a running one to compute their common prefix if that saves so many tokens, or is its whole prompt.
+/// It then needs only a decode step, which PyTorch computes for all sequences together, unlike the ends of prompts.
 const SHARED_TOKENS_MIN: usize = 16;
 /// llama.cpp's attention spans all used cells of the KV cache, so cached prefixes slow every pass. They may take half of the cache,
 /// or so many tokens if that is more.
@@ -114,8 +115,12 @@ impl<W: Worker> Scheduler<W> {
     fn admit(&mut self) {
         while let Some(next) = self.waiting.front().filter(|_| !self.is_full || self.running.is_empty()) {
             let will_share = |(slot, other): &(usize, Sequence)| {
-                let enough = self.slots.len(*slot) + if self.slots.is_recurrent { 1 } else { SHARED_TOKENS_MIN };
-                other.reusable().len() >= enough && common_len(other.reusable(), next.reusable()) >= enough
+                let computed = self.slots.len(*slot);
+                other.reusable().len() > computed && {
+                    let common = common_len(other.reusable(), next.reusable());
+                    let takes_any = self.slots.is_recurrent || common == next.reusable().len();
+                    common >= computed + if takes_any { 1 } else { SHARED_TOKENS_MIN }
+                }
             };
             if self.running.iter().any(will_share) {
                 return;

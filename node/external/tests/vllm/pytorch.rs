@@ -70,6 +70,10 @@ fn a_group_computes_its_prompt_once_a_full_cache_only_delays_and_a_crash_leaves_
     let sampler = start(options.clone(), &files);
     [0, 1, 2, 3].map(|seed| begin(&sampler, &prompt, 10, seed)).into_iter().for_each(|stream| drop(stream.tokens()));
     assert_eq!((sampler.stats().prompt_tokens, sampler.stats().cached_tokens), (200, 3 * 199));
+    // The next group's prompt differs only in its last few tokens, as after a few examples.
+    let next = [&prompt[..192], &[7; 8]].concat();
+    [0, 1, 2, 3].map(|seed| begin(&sampler, &next, 10, seed)).into_iter().for_each(|stream| drop(stream.tokens()));
+    assert_eq!(sampler.stats().prompt_tokens, 200 + 8);
     // More sequences than slots, and more tokens than the cache holds.
     group(&sampler, &prompt[100..], 20, 30, 1e-4);
 
