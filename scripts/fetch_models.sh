@@ -17,8 +17,7 @@ flock --nonblock 9 || { echo "waiting for another fetch_models.sh that works on 
 parts="$dir/.parts"
 trap 'rm -rf "$parts"' EXIT
 python="${STARLING_TEST_PYTHON:-python3}"
-# The HTTP client of `hf` fails with an OverflowError at a timeout of more than 24 days.
-[ "${HF_HUB_ETAG_TIMEOUT:-0}" -le 86400 ] || export HF_HUB_ETAG_TIMEOUT=86400
+. "$(dirname "$0")/test_variables.sh"
 
 check() { echo "$2  $1" | sha256sum --check --quiet --strict; }
 

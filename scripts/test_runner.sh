@@ -19,7 +19,9 @@ not_quick=(
 )
 
 # Cargo does not count RUSTC_WRAPPER among the inputs of a crate, so the tests reuse all that `make build` has compiled.
-export STARLING_RUSTC_WRAPPER="${RUSTC_WRAPPER:-}"
+# A wrapper that wrapped itself would never end.
+[[ "${RUSTC_WRAPPER:-}" == */unoptimized_tests.sh ]] || STARLING_RUSTC_WRAPPER="${RUSTC_WRAPPER:-}"
+export STARLING_RUSTC_WRAPPER="${STARLING_RUSTC_WRAPPER:-}"
 export RUSTC_WRAPPER="$PWD/scripts/unoptimized_tests.sh"
 # Deadlines are there to end a test that hangs, not to measure this machine, so they are three times the usual.
 export STARLING_TEST_PATIENCE="${STARLING_TEST_PATIENCE:-3}"

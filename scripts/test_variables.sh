@@ -9,6 +9,9 @@ if [ "$(printf %s "${TMPDIR:-}" | wc -c)" -gt 60 ]; then
   unset TMPDIR
 fi
 
+# The HTTP client of `huggingface_hub` fails with an OverflowError at a timeout of more than 24 days.
+[ "${HF_HUB_ETAG_TIMEOUT:-0}" -le 86400 ] || export HF_HUB_ETAG_TIMEOUT=86400
+
 # The SDKs would send their requests for this machine to the user's proxy, which downloads may still need.
 if [ -n "${http_proxy:-}${HTTP_PROXY:-}${all_proxy:-}${ALL_PROXY:-}" ]; then
   no_proxy="${no_proxy:-${NO_PROXY:-}}"
